@@ -16,7 +16,7 @@ use std::{collections::BTreeSet, ops::ControlFlow};
 use bytes::Bytes;
 use prost::Message;
 use proto::{
-    CLUSTER_VERSION, Error, KeyRange, LEAVES_OUT_FROM, Prefixes,
+    CLUSTER_VERSION, Error, KeyRange, LEAVES_OUT_FROM, MovePhase, Prefixes,
     etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, request_op::Request},
     node::{PrefixMove, PrefixMoves, command::Op},
 };
@@ -121,7 +121,7 @@ impl Moved {
 
     /// Returns whether `range` has only keys that one move has taken out of this cluster.
     pub fn has_left(&self, range: &KeyRange) -> bool {
-        let mut departures = self.moves().filter(|(moved, _)| moved.arrival.is_none());
+        let mut departures = self.moves().filter(|(moved, _)| moved.phase() != MovePhase::Arriving);
         departures.any(|(_, prefixes)| KeyRanges::new(prefixes.ranges()).cover(range))
     }
 
@@ -314,11 +314,12 @@ impl Moved {
 
 /// Returns the end of a sentence about the keys of a move.
 fn whereabouts(moved: &PrefixMove) -> String {
-    if moved.arrival.is_some() {
-        return format!("are still moving here from the cluster at {}", moved.destination);
-    }
-    let verb = if moved.is_confirmed { "have moved" } else { "are moving" };
-    format!("{verb} to the cluster at {}", moved.destination)
+    let verb = match moved.phase() {
+        MovePhase::Arriving => "are still moving here from",
+        MovePhase::Closed => "are moving to",
+        _ => "have moved to",
+    };
+    format!("{verb} the cluster at {}", moved.destination)
 }
 
 /// Returns `table` as a member of release 0.6 decodes it.

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use crate::{
     Error, Reason,
-    etcdserverpb::{AlarmMember, AlarmType},
-    move_alarm,
+    etcdserverpb::AlarmMember,
     node::{Custody, Membership, PrefixMove, Restore, Transfer, Transfers, restore::Phase},
 };
 
@@ -76,6 +75,11 @@ impl Custody {
         matches!(self, Self::Standby | Self::ClosedForFill | Self::Filling)
     }
 
+    /// Returns whether a restore or a fill has closed the cluster, and has not finished.
+    pub fn is_being_replaced(self) -> bool {
+        matches!(self, Self::ClosedForRestore | Self::ClosedForFill) || self.is_partial()
+    }
+
     /// Returns whether a restore or a fill has begun to replace the keys, and has not finished.
     pub fn is_partial(self) -> bool {
         matches!(self, Self::Restoring | Self::Filling)
@@ -89,11 +93,19 @@ impl Membership {
         Custody::of(is_moved, self.follows, self.restore.as_ref())
     }
 
+    /// Returns the custody without regard to alarms, so never [`Custody::Moved`]. An alarm can be raised on a standby or
+    /// during a restore, whose keys are then still a copy or partial.
+    pub fn recorded_custody(&self) -> Custody {
+        self.custody(&[])
+    }
+
     /// Returns the member IDs of those `alarms` with which moves have closed the cluster.
     pub fn alarms_of_moves(&self, alarms: &[AlarmMember]) -> impl Iterator<Item = u64> {
-        let corrupt = alarms.iter().filter(|alarm| alarm.alarm == AlarmType::Corrupt as i32);
-        let ids = corrupt.map(|alarm| alarm.member_id);
-        ids.filter(|id| move_alarm::is_of_move(*id) && self.member(*id).is_none())
+        let ids = alarms
+            .iter()
+            .filter(|alarm| alarm.is_of_move())
+            .map(|alarm| alarm.member_id);
+        ids.filter(|id| self.member(*id).is_none())
     }
 }
 
@@ -123,6 +135,13 @@ pub enum MovePhase {
     Removed,
 }
 
+impl MovePhase {
+    /// Returns whether the keys have left this cluster, and their destination is known to have opened.
+    pub fn has_finished(self) -> bool {
+        matches!(self, Self::Finished | Self::Removing | Self::Removed)
+    }
+}
+
 impl PrefixMove {
     /// Returns the state of the keys.
     pub fn phase(&self) -> MovePhase {
@@ -145,5 +164,85 @@ impl PrefixMove {
     pub fn completed_by(&self) -> Option<u64> {
         let id = self.arrival.as_ref()?.source_move_id;
         (id != 0).then_some(id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{etcdserverpb::AlarmType, move_alarm, node::Member};
+
+    #[test]
+    fn each_custody_follows_from_its_records_and_admits_its_requests() {
+        use Custody::{ClosedForFill, ClosedForRestore, Filling, Moved, Open, Restoring, Standby};
+        use Phase::{Abandoned, Clearing, Closed, Finished, Loading};
+        const ACCESSES: [Access; 5] = [
+            Access::Read,
+            Access::Inspect,
+            Access::Write,
+            Access::Renew,
+            Access::Expire,
+        ];
+        // For each access: admitted (+), no leader (n), read-only (r) or corrupt (c).
+        for (is_moved, follows, phase, custody, results) in [
+            (false, false, None, Open, "+++++"),
+            (false, false, Some(Finished), Open, "+++++"),
+            (false, false, Some(Abandoned), Open, "+++++"),
+            (false, false, Some(Closed), ClosedForRestore, "++n+n"),
+            (false, false, Some(Clearing), Restoring, "nnn+n"),
+            (false, false, Some(Loading), Restoring, "nnn+n"),
+            (false, true, None, Standby, "++rrr"),
+            (false, true, Some(Finished), Standby, "++rrr"),
+            (false, true, Some(Closed), ClosedForFill, "++nrn"),
+            (false, true, Some(Loading), Filling, "nnnrn"),
+            (true, false, None, Moved, "c+ccc"),
+            (true, true, Some(Loading), Moved, "c+ccc"),
+        ] {
+            let restore = phase.map(|phase| Restore {
+                phase: phase.into(),
+                ..Restore::default()
+            });
+            assert_eq!(Custody::of(is_moved, follows, restore.as_ref()), custody);
+            let letter = |access| match custody.admits(access) {
+                Ok(()) => '+',
+                Err(Error::NoLeader) => 'n',
+                Err(Error::Corrupt) => 'c',
+                Err(error) if error == Reason::ReadOnly.error() => 'r',
+                Err(error) => panic!("{error:?}"),
+            };
+            assert_eq!(String::from_iter(ACCESSES.map(letter)), results, "{custody:?}");
+        }
+    }
+
+    #[test]
+    fn alarm_of_a_member_is_no_move_whatever_its_id() {
+        let id = move_alarm::id(7, 0);
+        let alarms = [AlarmMember {
+            member_id: id,
+            alarm: AlarmType::Corrupt.into(),
+        }];
+        let mut membership = Membership::default();
+        assert_eq!(membership.custody(&alarms), Custody::Moved);
+        membership.members.push(Member {
+            id,
+            ..Member::default()
+        });
+        assert_eq!(membership.custody(&alarms), Custody::Open);
+    }
+
+    #[test]
+    fn each_step_of_a_move_begins_a_phase() {
+        let mut moved = PrefixMove::default();
+        assert_eq!(moved.phase(), MovePhase::Closed);
+        moved.is_confirmed = true;
+        assert_eq!(moved.phase(), MovePhase::Confirmed);
+        moved.is_finished = true;
+        assert_eq!(moved.phase(), MovePhase::Finished);
+        moved.removed_to = "k".into();
+        assert_eq!(moved.phase(), MovePhase::Removing);
+        moved.removed_at = 5;
+        assert_eq!(moved.phase(), MovePhase::Removed);
+        moved.arrival = Some(Box::default());
+        assert_eq!(moved.phase(), MovePhase::Arriving);
     }
 }

@@ -21,17 +21,6 @@ impl Membership {
         self.restore.as_ref().filter(is_unfinished)
     }
 
-    /// Returns whether the state is partial, because a restore has begun to clear it and has not finished.
-    pub fn is_cleared(&self) -> bool {
-        self.unfinished_restore()
-            .is_some_and(|restore| restore.phase() != Phase::Closed)
-    }
-
-    /// Returns whether leases expire. On a standby, its source expires them, and a restore must not lose their deletes.
-    pub fn expires_leases(&self) -> bool {
-        !self.follows && self.unfinished_restore().is_none()
-    }
-
     /// Returns the time that a new leader adds to each TTL, because the leases have just come from an etcd that still
     /// confirms renewals.
     pub fn lease_grace(&self) -> Duration {

@@ -66,7 +66,7 @@ impl<E: Engine> Export<E> {
     pub fn begin(latest: impl Fn() -> Arc<View<E>>, directory: &Path, pace: Pace<'_>) -> io::Result<Self> {
         loop {
             let view = latest();
-            if view.membership.is_cleared() {
+            if view.membership.recorded_custody().is_partial() {
                 return Err(io::Error::other(
                     "a restore has cleared this state and has not finished. Run `dipperctl doctor`",
                 ));

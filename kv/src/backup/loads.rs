@@ -359,7 +359,7 @@ impl<E: Engine> View<E> {
             ttl: lease.ttl,
             keys_hash: None,
         };
-        if self.membership.is_cleared() {
+        if self.membership.recorded_custody().is_partial() {
             return digest;
         }
         let prefix = layout::lease_keys(lease.id);

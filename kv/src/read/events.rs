@@ -312,7 +312,7 @@ impl<E: Engine> View<E> {
     fn recent_events(&self, builder: PageBuilder<'_>, source: Source) -> Result<Result<i64, Compacted>, Unfilled> {
         let from_revision = builder.revision;
         // A fill has not loaded all events of the current revision yet.
-        let is_partial = from_revision == self.revision() && self.membership.is_cleared();
+        let is_partial = from_revision == self.revision() && self.membership.recorded_custody().is_partial();
         if from_revision < self.compact_revision() || is_partial {
             return Ok(Err(Compacted {
                 compact_revision: self.compact_revision(),

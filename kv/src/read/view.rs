@@ -34,9 +34,8 @@ use crate::{
 };
 use bytes::Bytes;
 use proto::{
-    Error, KeyRange,
+    Access, Error, KeyRange,
     etcdserverpb::{AlarmMember, AlarmType, RangeRequest, RangeResponse},
-    move_alarm,
     node::{Custody, Membership, Transfer, Transfers},
 };
 use std::sync::Arc;
@@ -421,27 +420,13 @@ impl<E: Engine> View<E> {
 
     /// Fails if the keys and leases are partial, because a restore has begun to replace them.
     pub fn refuse_if_cleared(&self) -> Result<(), Error> {
-        if self.membership.is_cleared() {
-            return Err(CLOSED_FOR_RESTORE);
-        }
-        Ok(())
+        self.membership.recorded_custody().admits(Access::Inspect)
     }
 
     /// Fails on a standby, and on a cluster that a move has closed. Another cluster expires their leases, so a renewal here
     /// would make the holder of a lock believe in a lease that it has lost.
     pub fn refuse_if_leases_are_elsewhere(&self) -> Result<(), Error> {
-        let is_of_move = |alarm: &AlarmMember| {
-            alarm.alarm == AlarmType::Corrupt as i32
-                && move_alarm::is_of_move(alarm.member_id)
-                && self.membership.member(alarm.member_id).is_none()
-        };
-        if self.alarms.iter().any(is_of_move) {
-            Err(Error::Corrupt)
-        } else if self.membership.follows {
-            Err(READ_ONLY)
-        } else {
-            Ok(())
-        }
+        self.custody().admits(Access::Renew)
     }
 
     /// Fails if the keys may be corrupt or partial.

@@ -228,7 +228,7 @@ impl Dice {
 fn assert_consistent<E: Engine>(store: &Store<E>) {
     let view = store.view();
     assert!(view.verify_rows(|| {}));
-    if view.membership().is_cleared() {
+    if view.membership().recorded_custody().is_partial() {
         return assert_eq!(view.range(&range("00", "")), Err(Error::NoLeader));
     }
     for (from, to) in [("00", "12"), ("05", "20"), ("12", "99")] {

@@ -64,7 +64,7 @@ fn add_omission(file: &HeadFile, text: &str, logger: &Logger) {
 pub(super) fn record_if_restored(store: &Store<RocksEngine>, term: u64) {
     let table = store.membership();
     let ids: Vec<_> = table.members.iter().map(|member| MemberId(member.id)).collect();
-    let has_data = !store.is_empty() && !table.is_cleared();
+    let has_data = !store.is_empty() && !table.recorded_custody().is_partial();
     if term == 0 && has_data && table.cluster_id != ClusterId::of_initial(&ids).0 {
         record("Restore", Fields::default().raw("revision", store.view().revision()));
     }

@@ -80,10 +80,11 @@ pub(crate) fn command<E: Engine>(
         writer.registry.auth.may(&Principal::of(command), op, &attached)?;
     }
     let changes_keys = op.row().subject == Subject::Keys && !matches!(op, Op::RestoreStep(_));
-    if changes_keys && writer.registry.membership.unfinished_restore().is_some() {
+    let custody = writer.registry.membership.recorded_custody();
+    if changes_keys && custody.is_being_replaced() {
         return Err(CLOSED_FOR_RESTORE);
     }
-    if writer.registry.membership.follows && op.row().is_write_of_clients() {
+    if custody.is_standby() && op.row().is_write_of_clients() {
         return Err(READ_ONLY);
     }
     let version = writer.registry.membership.version;
@@ -123,7 +124,7 @@ pub(crate) fn command<E: Engine>(
         Op::Follow(request) => follow::apply(writer, request, changes),
         Op::MoveStep(request) => match request.step {
             Some(Step::ExtendHistory(request)) => follow::extend_history(writer, request),
-            _ if writer.registry.membership.follows => Err(READ_ONLY),
+            _ if custody.is_standby() => Err(READ_ONLY),
             _ if request.needs_transfers() && version < TRANSFERS_FROM => Err(Error::NotCapable),
             Some(Step::Announce(ref departure)) => transfers::announce(writer, departure),
             Some(Step::EndLeaseGrace(_)) => Ok(transfers::end_lease_grace(writer)),

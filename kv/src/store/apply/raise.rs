@@ -47,7 +47,7 @@ pub(super) fn apply<E: Engine>(
     }
     let follows = writer.registry.membership.follows;
     let is_due = match &request.cause {
-        Some(Cause::EndsFollowing(_)) if writer.registry.membership.unfinished_restore().is_some() => {
+        Some(Cause::EndsFollowing(_)) if writer.registry.membership.recorded_custody().is_being_replaced() => {
             return Err(CLOSED_FOR_RESTORE);
         }
         Some(Cause::EndsFollowing(_)) if follows => {

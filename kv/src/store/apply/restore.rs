@@ -25,8 +25,8 @@ use prost::Message;
 use proto::{
     Error, Prefixes, Reason,
     node::{
-        ChangeAuth, Place, Restore, RestoreClear, RestoreClose, RestoreLoad, RestoreOpen, RestoreStep, RestoredKey,
-        Standby, change_auth::Change, restore::Phase, restore_step::Step,
+        ChangeAuth, Custody, Place, Restore, RestoreClear, RestoreClose, RestoreLoad, RestoreOpen, RestoreStep,
+        RestoredKey, Standby, change_auth::Change, restore::Phase, restore_step::Step,
     },
 };
 
@@ -136,7 +136,7 @@ fn begin<E: Engine>(writer: &Writer<'_, E>, id: u64, request: &RestoreClose) -> 
         }),
         ..Restore::default()
     };
-    if membership.is_cleared() {
+    if membership.recorded_custody().is_partial() {
         restore.set_phase(Phase::Clearing);
         restore.closed_at = previous.closed_at;
         restore.way_back = previous.way_back;
@@ -147,7 +147,7 @@ fn begin<E: Engine>(writer: &Writer<'_, E>, id: u64, request: &RestoreClose) -> 
 /// Fails if a backup must not replace the state. It may replace an unfinished fill, whose source may be lost.
 fn check_restorable<E: Engine>(writer: &Writer<'_, E>) -> Result<(), Error> {
     let membership = &writer.registry.membership;
-    if membership.follows && !membership.is_cleared() {
+    if matches!(membership.recorded_custody(), Custody::Standby | Custody::ClosedForFill) {
         return Err(READ_ONLY);
     }
     if writer

@@ -3,7 +3,10 @@
 //!
 //! Values for which etcd has a metric are exported elsewhere, under etcd's name.
 
-use proto::node::{PrefixMove, restore::Phase};
+use proto::{
+    MovePhase,
+    node::{PrefixMove, restore::Phase},
+};
 
 use super::{ArchiveMetrics, BackupMetrics, MembershipMetrics, MetricsSnapshot, ZoneMetrics, exposition::Page};
 use crate::status::{Queue, Status};
@@ -192,7 +195,7 @@ pub(super) fn conditions(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.gauge(
         "dipper_moves_with_copy",
         help,
-        moves(|moved| moved.removed_at == 0 && moved.arrival.is_none()),
+        moves(|moved| !matches!(moved.phase(), MovePhase::Arriving | MovePhase::Removed)),
     );
     let help = "Number of leases that this leader cannot expire, because no quorum has the disk space.";
     page.gauge("dipper_leases_postponed", help, snapshot.postponed_leases);

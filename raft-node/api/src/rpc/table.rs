@@ -281,7 +281,7 @@ impl Rpc {
     pub fn carries_copied_data(self, membership: &Membership) -> bool {
         match self {
             Self::Follow => membership.follows,
-            Self::RestoreStep => membership.unfinished_restore().is_some(),
+            Self::RestoreStep => membership.recorded_custody().is_being_replaced(),
             _ => false,
         }
     }

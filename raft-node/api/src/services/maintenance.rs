@@ -91,7 +91,7 @@ pub fn status<M: Member>(member: &M, _: StatusRequest) -> StatusResponse {
     if cluster.is_paused {
         errors.push(member.pause_error().text().to_owned());
     }
-    if view.membership().is_cleared() {
+    if view.membership().recorded_custody().is_partial() {
         errors.push("dipper: this cluster serves no keys until a restore has finished".to_owned());
     }
     errors.extend(view.alarms().iter().map(alarm_text));

@@ -2,7 +2,7 @@
 
 use ::kv::{Event, PrevKv, Reserve};
 use proto::{
-    Error, KeyRange, Prefixes,
+    Error, KeyRange, MovePhase, Prefixes,
     follow::{
         ListMovedRequest, ListMovedResponse, MoveChangesRequest, MoveChangesResponse, MoveStatusRequest,
         MoveStatusResponse, MoveStepResponse, MovedPrefix,
@@ -102,9 +102,9 @@ pub async fn list<M: Member>(member: &M, _: ListMovedRequest, caller: &Caller) -
                 prefix: prefix.clone(),
                 destination: moved.destination.clone(),
                 revision: moved.revision,
-                is_arriving: moved.arrival.is_some(),
-                is_closed: !moved.is_confirmed,
-                has_copy: moved.removed_at == 0,
+                is_arriving: moved.phase() == MovePhase::Arriving,
+                is_closed: moved.phase() == MovePhase::Closed,
+                has_copy: moved.phase() != MovePhase::Removed,
             });
         }
     }

@@ -7,7 +7,7 @@ use doctor::{Cluster, Connection, MemberReport, Verdict};
 use proto::{
     Error,
     etcdserverpb::{AlarmMember, AlarmType},
-    move_alarm,
+    node::Custody,
     overview::{self, Condition, Finding, LookRequest, LookResponse},
 };
 use tonic::{
@@ -74,26 +74,27 @@ pub(crate) async fn members_page<M: Admin>(context: &Context<M>, headers: Header
 pub(crate) fn own_condition<M: Member>(member: &M) -> Condition {
     let status = member.cluster_status();
     let view = member.view();
-    let membership = view.membership();
-    let is_moved = |alarm: &AlarmMember| move_alarm::is_of_move(alarm.member_id);
+    let is_corrupt = view.is_stopped() || is_corrupt(&view.alarms(), member.identity().member_id);
     if status.is_paused {
         Condition::Paused
     } else if status.is_leaderless {
         Condition::NoLeader
     } else if status.is_behind || !status.serving {
         Condition::CatchingUp
-    } else if view.is_stopped() && view.alarms().iter().any(is_moved) {
-        Condition::Moved
-    } else if view.is_stopped() || is_corrupt(&view.alarms(), member.identity().member_id) {
+    } else if is_corrupt && view.custody() != Custody::Moved {
         Condition::Corrupt
-    } else if membership.is_cleared() {
-        Condition::Restoring
-    } else if membership.unfinished_restore().is_some() {
-        Condition::Closed
-    } else if membership.follows {
-        Condition::Standby
     } else {
-        Condition::Normal
+        condition_of(view.custody())
+    }
+}
+
+fn condition_of(custody: Custody) -> Condition {
+    match custody {
+        Custody::Open => Condition::Normal,
+        Custody::Standby => Condition::Standby,
+        Custody::ClosedForRestore | Custody::ClosedForFill => Condition::Closed,
+        Custody::Restoring | Custody::Filling => Condition::Restoring,
+        Custody::Moved => Condition::Moved,
     }
 }
 

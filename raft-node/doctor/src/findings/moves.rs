@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use display::{escape, quote};
-use proto::{Prefixes, node::PrefixMove};
+use proto::{MovePhase, Prefixes, node::PrefixMove};
 
 use super::{Finding, advice, bad, ok, series_values};
 use crate::{Cluster, Fix, prefix_flags};
@@ -45,7 +45,7 @@ fn describe_clients(cluster: &Cluster, moved: &PrefixMove) -> Option<Finding> {
         .iter()
         .filter_map(|prefix| cluster.clients_of_moved.get(&prefix[..]));
     let clients: BTreeSet<&str> = clients.flatten().map(String::as_str).collect();
-    if clients.is_empty() || !moved.is_finished {
+    if clients.is_empty() || !moved.phase().has_finished() {
         return None;
     }
     let text = format!(
@@ -69,7 +69,8 @@ fn describe(moved: &PrefixMove) -> Finding {
             quote(destination)
         ))]
     };
-    if moved.arrival.is_some() {
+    let phase = moved.phase();
+    if phase == MovePhase::Arriving {
         let text = format!(
             "The move of {prefixes} from {destination} into this cluster has not finished, so it does not serve them"
         );
@@ -79,7 +80,7 @@ fn describe(moved: &PrefixMove) -> Finding {
             escape(&command),
         );
     }
-    if !moved.is_confirmed {
+    if phase == MovePhase::Closed {
         let text =
             format!("The move of {prefixes} to {destination} has not finished, so no cluster accepts their writes");
         return bad(CHECK, text)
@@ -88,7 +89,7 @@ fn describe(moved: &PrefixMove) -> Finding {
             .step("Or serve the keys here again:")
             .steps(command("--abandon"));
     }
-    if !moved.is_finished {
+    if phase == MovePhase::Confirmed {
         let text = format!(
             "The move of {prefixes} to {destination} is confirmed but has not finished, so both clusters may reject their writes"
         );
@@ -97,7 +98,7 @@ fn describe(moved: &PrefixMove) -> Finding {
             .steps(command("--resume"));
     }
     let text = format!("{prefixes} moved to {destination} at revision {}", moved.revision);
-    if moved.removed_at > 0 {
+    if phase == MovePhase::Removed {
         return ok(CHECK, text);
     }
     advice(CHECK, format!("{text}, but this cluster still stores the old copy")).step("Remove it once all clients use the destination, and that has a backup. Add its --dest-* flags, if it needs any:").steps(command("--remove-copy"))

@@ -62,7 +62,8 @@ impl Members {
         let old = &self.table;
         let change = TableChange {
             // Both ends of a restore may lie between the two tables.
-            resumes_expiry: new.expires_leases() && (old.follows || old.restore != new.restore),
+            resumes_expiry: new.recorded_custody().admits(proto::Access::Expire).is_ok()
+                && (old.follows || old.restore != new.restore),
             changes_zones: old.preferred_zones != new.preferred_zones || old.drained_zones != new.drained_zones,
         };
         self.table = new;

@@ -133,7 +133,7 @@ impl Leases {
 
     fn may_expire(&self, raft: &Raft, table: &Membership) -> bool {
         // Wait until all entries of earlier terms are applied, because such an entry may revoke a lease.
-        raft.leads() && raft.has_applied_in_term() && table.expires_leases() && self.expiry_pause_ticks == 0
+        raft.leads() && raft.has_applied_in_term() && expires_leases(table) && self.expiry_pause_ticks == 0
     }
 
     fn propose_expiry(&mut self, ids: &[i64], raft: &mut Raft) {
@@ -159,7 +159,7 @@ impl Leases {
 
     /// Returns whether a lease expires at or before the time `then`.
     pub fn is_expiry_due(&self, table: &Membership, then: Time) -> bool {
-        table.expires_leases() && self.lessor.is_due(then)
+        expires_leases(table) && self.lessor.is_due(then)
     }
 
     /// Pauses expiry after a process stall.
@@ -282,4 +282,9 @@ fn expiry(term: u64, ids: Vec<i64>) -> Command {
 /// Returns whether a renewal has waited long enough to get a response with `LEASE_UNDECIDED`.
 fn is_overdue<W>(read: &Read<W>, now: Time) -> bool {
     now.saturating_sub(read.since) >= limits::RENEWAL_DECIDED_WITHIN
+}
+
+/// Returns whether leases expire. On a standby, its source expires them, and a restore must not lose their deletes.
+fn expires_leases(table: &Membership) -> bool {
+    table.recorded_custody().admits(proto::Access::Expire).is_ok()
 }

@@ -85,7 +85,7 @@ impl HealthSource for Source {
 
 fn read_one(view: &View) -> Result<(), Error> {
     // The member stays ready during a restore, or a load balancer would cut off the command that finishes it.
-    if view.membership().is_cleared() {
+    if view.membership().recorded_custody().is_partial() {
         return Ok(());
     }
     let request = RangeRequest {

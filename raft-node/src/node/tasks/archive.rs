@@ -239,8 +239,8 @@ async fn until_restore_waits(node: &Node, health: Health) {
 /// Returns whether the state is partial because of a restore, or is a standby's, whose changes are in the archive of the
 /// cluster that it follows.
 fn has_nothing_to_archive(node: &Node) -> bool {
-    let view = node.latest();
-    view.membership().follows || view.membership().is_cleared()
+    let custody = node.latest().membership().recorded_custody();
+    custody.is_standby() || custody.is_partial()
 }
 
 /// Makes this member refuse the archive's directory whenever it looks like an unmounted share, also after a restart.

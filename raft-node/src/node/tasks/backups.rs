@@ -133,12 +133,12 @@ pub async fn write(node: Arc<Node>, parts: Parts, schedule: Schedule, recipients
     }
     loop {
         // A restore has made the state partial. The backup that is due follows its end.
-        while node.latest().membership().is_cleared() {
+        while node.latest().membership().recorded_custody().is_partial() {
             sleep(RESTORE_POLL_EVERY).await;
         }
         let path = on_disk(&files, |files| files.unused_path(SystemTime::now())).await;
         let result = back_up(&node, &parts, path.clone(), recipients.as_ref()).await;
-        let is_cleared = node.latest().membership().is_cleared();
+        let is_cleared = node.latest().membership().recorded_custody().is_partial();
         let is_failing = result.is_err() && !is_cleared;
         parts.history.is_failing.store(is_failing, Ordering::Relaxed);
         let delay = match result {

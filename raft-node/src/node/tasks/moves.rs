@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use proto::{
-    Prefixes,
+    MovePhase, Prefixes,
     node::{MoveStep, PrefixMove, command::Op, move_step::Step},
 };
 use slog::{Logger, info, warn};
@@ -19,7 +19,7 @@ impl Supervised for PrefixMove {
     }
 
     fn has_ended(&self) -> bool {
-        self.is_finished && self.arrival.is_none()
+        self.phase().has_finished()
     }
 
     fn timeout(&self, node: &Node) -> Option<Duration> {
@@ -35,7 +35,7 @@ impl Supervised for PrefixMove {
     }
 
     fn logger(&self, node: &Node) -> Logger {
-        let other = if self.arrival.is_some() {
+        let other = if self.phase() == MovePhase::Arriving {
             "source"
         } else {
             "destination"
@@ -53,37 +53,37 @@ impl Supervised for PrefixMove {
         }
         let logger = self.logger(node);
         let is_new = |has_step: fn(&Self) -> bool| has_step(self) && !before.is_some_and(has_step);
-        if self.arrival.is_some() {
+        if self.phase() == MovePhase::Arriving {
             if before.is_none() {
                 warn!(
                     logger,
                     "key prefixes are moving into this cluster, which refuses them until the copy is complete"
                 );
             }
-            if is_new(is_copy_complete) {
+            if is_new(|moved| moved.completed_by().is_some()) {
                 info!(logger, "the copy of arriving key prefixes is complete");
             }
             return;
         }
-        if let Some(arrival) = before.filter(|before| before.arrival.is_some()) {
+        if let Some(arrival) = before.filter(|before| before.phase() == MovePhase::Arriving) {
             return arrival.log_removal(node);
         }
         if before.is_none() {
             warn!(logger, "a move has closed key prefixes"; "revision" => self.revision);
         }
-        if is_new(|moved| moved.is_confirmed) {
+        if is_new(|moved| moved.phase() != MovePhase::Closed) {
             info!(
                 logger,
                 "a move of key prefixes is confirmed: this cluster no longer serves them"
             );
         }
-        if is_new(|moved| moved.is_finished) {
+        if is_new(|moved| moved.phase().has_finished()) {
             info!(
                 logger,
                 "a move of key prefixes has finished: the destination serves them"
             );
         }
-        if is_new(|moved| moved.removed_at > 0) {
+        if is_new(|moved| moved.phase() == MovePhase::Removed) {
             info!(logger, "the old copy of moved key prefixes was removed"; "revision" => self.removed_at);
         }
     }
@@ -95,7 +95,7 @@ impl Supervised for PrefixMove {
         let has_arrived = prefixes
             .ranges()
             .any(|range| view.moved().arrived_at(&range) > self.revision);
-        if view.moved().overlapping(&prefixes).is_some() && self.arrival.is_some() {
+        if view.moved().overlapping(&prefixes).is_some() && self.phase() == MovePhase::Arriving {
             info!(logger, "the copy of arriving key prefixes was given up");
         } else if view.moved().overlapping(&prefixes).is_some() {
             info!(logger, "a later move of the same key prefixes has begun");
@@ -108,11 +108,4 @@ impl Supervised for PrefixMove {
             );
         }
     }
-}
-
-fn is_copy_complete(moved: &PrefixMove) -> bool {
-    moved
-        .arrival
-        .as_ref()
-        .is_some_and(|arrival| arrival.source_move_id != 0)
 }

@@ -54,7 +54,12 @@ impl Elsewhere {
                 };
                 !view.range(&request).is_ok_and(|found| found.count > 0)
             });
-            let confirmed = view.moved().table().moves.iter().filter(|moved| moved.is_confirmed);
+            let confirmed = view
+                .moved()
+                .table()
+                .moves
+                .iter()
+                .filter(|moved| moved.phase() != proto::MovePhase::Closed);
             arrived.extend(confirmed.flat_map(|moved| moved.prefixes.iter().cloned()));
         }
         arrived.retain(|prefix| moved::spans(&range, prefix) && moved.iter().all(|moved| moved.prefix != prefix));

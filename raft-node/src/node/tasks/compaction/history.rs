@@ -26,7 +26,7 @@ pub async fn compact(node: &Node, revision: i64, retention: &str) -> bool {
         // Another member or a client came first.
         Err(Error::Compacted) => {}
         // A restore has closed the cluster, and logs that itself.
-        Err(_) if node.latest().membership().unfinished_restore().is_some() => return false,
+        Err(_) if node.latest().membership().recorded_custody().is_being_replaced() => return false,
         Err(error) => {
             warn!(node.logger, "cannot compact history now"; "revision" => revision, "error" => %error);
             return false;
