@@ -13,7 +13,9 @@ mod status_report;
 use std::time::Duration;
 
 pub use cluster::{Cluster, Endpoint, Member, MemberConfig, MemberReport, NoReport, Status};
-pub use findings::{Finding, Verdict, all as findings, without_members as findings_without_members};
+pub use findings::{
+    Finding, Verdict, all as findings, departure as finding_of_departure, without_members as findings_without_members,
+};
 pub use fix::{Command, Connection, Fix, prefix_flags};
 pub use metrics::{Metrics, P99Bounds};
 pub use notices::{AuditState, KeptCopy, Notices};

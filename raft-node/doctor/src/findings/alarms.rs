@@ -52,7 +52,7 @@ fn explain(cluster: &Cluster, alarm: &AlarmMember) -> Finding {
             "CORRUPT alarm of dipperctl move: it has closed this cluster, which rejects writes",
         )
         .step(
-            "If the move has finished, use the new cluster. Otherwise repeat that command, which names the next step.",
+            "If the move has finished, use the new cluster. Otherwise repeat that command with --resume or --abandon.",
         )
         .step("Do not disarm the alarm, because the new cluster may be open."),
         (AlarmType::Corrupt, None) => bad(

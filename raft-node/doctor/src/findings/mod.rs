@@ -23,6 +23,7 @@ mod tests;
 mod zones;
 
 pub use members::without_members;
+pub use moves::departure;
 
 use display::{escape, quote};
 

@@ -4,7 +4,11 @@
 use std::collections::BTreeSet;
 
 use display::{escape, quote};
-use proto::{MovePhase, Prefixes, node::PrefixMove};
+use jiff::Timestamp;
+use proto::{
+    MovePhase, Prefixes,
+    node::{PrefixMove, Transfer},
+};
 
 use super::{Finding, advice, bad, ok, series_values};
 use crate::{Cluster, Fix, prefix_flags};
@@ -36,6 +40,22 @@ pub fn moves(cluster: &Cluster) -> Vec<Finding> {
         return Vec::new();
     };
     vec![finding]
+}
+
+/// Describes the move that has closed the whole cluster. Only root may read its `record`.
+pub fn departure(record: &Transfer) -> Finding {
+    let destination = &record.other_endpoints;
+    let time = Timestamp::from_second((record.time_ms / 1000).cast_signed()).unwrap_or_default();
+    let text = format!(
+        "The move to {destination} closed this cluster at revision {}, at {time}",
+        record.revision
+    );
+    let command = |flag: &str| [Fix::Move(format!("{flag} {}", quote(destination)))];
+    advice(CHECK, text)
+        .step("If the move has not finished, finish it. Add the destination's --dest-* flags, if it needs any:")
+        .steps(command("--resume"))
+        .step("Or serve the keys here again, which is refused if the destination has opened:")
+        .steps(command("--abandon"))
 }
 
 /// Names the clients that still request the keys of a finished move here.
@@ -101,5 +121,30 @@ fn describe(moved: &PrefixMove) -> Finding {
     if phase == MovePhase::Removed {
         return ok(CHECK, text);
     }
-    advice(CHECK, format!("{text}, but this cluster still stores the old copy")).step("Remove it once all clients use the destination, and that has a backup. Add its --dest-* flags, if it needs any:").steps(command("--remove-copy"))
+    advice(CHECK, format!("{text}, but this cluster still stores the old copy"))
+        .step("Remove it once all clients use the destination, and that has a backup.")
+        .step("The command checks that the destination still holds the keys. Add its --dest-* flags, if it needs any:")
+        .steps(command("--remove-copy"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn moved_cluster_names_its_destination_revision_and_time() {
+        let finding = departure(&Transfer {
+            other_endpoints: "new".to_owned(),
+            time_ms: 86_400_500,
+            revision: 7,
+            ..Transfer::default()
+        });
+        assert_eq!(
+            finding.text,
+            "The move to new closed this cluster at revision 7, at 1970-01-02T00:00:00Z"
+        );
+        for arguments in ["--resume new", "--abandon new"] {
+            assert!(finding.fixes.contains(&Fix::Move(arguments.to_owned())));
+        }
+    }
 }

@@ -50,7 +50,9 @@ impl Doctor {
         let cluster = sample_cluster(&main, &members, self.watch).await?;
         endpoints::sample_again(global, &mut endpoints).await?;
         let cluster = Cluster { endpoints, ..cluster };
-        let findings = doctor::findings(&cluster);
+        let mut findings = doctor::findings(&cluster);
+        let departure = sample::departure(&main, &cluster).await;
+        findings.extend(departure.as_ref().map(doctor::finding_of_departure));
         print(&findings, &connection(&main, &cluster), &cluster.unchecked(), output)?;
         if findings.iter().any(|finding| finding.verdict == Verdict::Bad) {
             return Err(Failure::new(Exit::Error, ""));

@@ -5,11 +5,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use dipper_client::follow::{MoveStatusRequest, PrefixMove};
+use dipper_client::follow::{MoveStatusRequest, PrefixMove, Transfer};
 use dipper_client::{
     Client,
     cluster::{ZoneListRequest, ZoneListResponse},
-    etcdserverpb::StatusResponse,
+    etcdserverpb::{AlarmMember, StatusResponse},
     restore::{Restore, RestoreStatusRequest},
 };
 use doctor::{Cluster, Member, MemberReport, NoReport, Status};
@@ -108,6 +108,19 @@ async fn restore(client: &Client, samples: &[Sample]) -> Option<Restore> {
         .await
         .ok()?
         .restore
+}
+
+/// Returns the record of the move that has closed `cluster`. Reading it needs root and a quorum, and etcd has none.
+pub async fn departure(global: &Global, cluster: &Cluster) -> Option<Transfer> {
+    if !cluster.alarms.iter().any(AlarmMember::is_of_move) {
+        return None;
+    }
+    let status = global
+        .client()
+        .ok()?
+        .restore_status(RestoreStatusRequest::default())
+        .await;
+    status.ok()?.transfers?.into_departure_of_all_keys()
 }
 
 /// Returns the directly reachable member that knows the most: it has a leader, and has applied the most entries.
