@@ -87,6 +87,10 @@ impl Error {
     pub fn reason(&self) -> Option<proto::Reason> {
         match self {
             Self::Server { text, .. } => proto::Reason::of_text(text),
+            // The client has retried the error until its deadline.
+            Self::Unavailable { cause } | Self::Timeout { cause } => {
+                proto::Reason::of_text(&cause[cause.find("dipper: ")?..])
+            }
             _ => None,
         }
     }

@@ -137,10 +137,10 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 pub const STATUS_LOGIN_KEY: &str = "dipper-status-login";
 
 /// The error for a request that must be audited while the member cannot write its audit log. It was not executed.
-pub const AUDIT_LOG_FAILS: Error = Error::Unavailable(
-    "dipper: this member cannot write its audit log, so it did not execute this request. Use another member, or run \
-     dipperctl doctor",
-);
+pub const AUDIT_LOG_FAILS: Error = Reason::AuditLogFails.error();
+
+/// The HTTP path at which a member serves an [`overview::MemberState`] to `dipper-client`.
+pub const STATE_PAGE: &str = "/debug/state";
 
 /// The header of a `Status` or `MemberList` response that holds the random ID of the member's last term. Clusters that
 /// were founded from the same configuration have the same cluster and member IDs, but differ in this one.

@@ -43,6 +43,12 @@ reasons! {
     MoveAbandoned FailedPrecondition "dipper: another command has abandoned this move",
     /// The table of moves lacks the move.
     MoveNotFound FailedPrecondition "dipper: this move has not begun, or was abandoned",
+    /// Keys of the request have moved by prefix, or are moving. The text continues with the prefix and the other cluster.
+    KeysMoved FailedPrecondition "dipper: the keys with the prefix",
+    /// The request must be audited, and the member cannot write its audit log.
+    AuditLogFails Unavailable
+        "dipper: this member cannot write its audit log, so it did not execute this request. Use another member, or run \
+         dipperctl doctor",
     /// A move has closed the cluster, which ends its watches. The text may continue with the destination.
     ClusterMoved FailedPrecondition "dipper: all keys of this cluster have moved",
     /// The restore is not the latest one, or was abandoned.

@@ -1,6 +1,6 @@
 //! Command failures: etcdctl's exit codes and its one-line message on standard error.
 
-use dipper_client::{Error, ServerError};
+use dipper_client::{Code, Error, ServerError};
 use host::{StartError, snapshots::FileError};
 use prost::Message;
 
@@ -31,8 +31,47 @@ pub enum Exit {
 pub struct Failure {
     pub exit: Exit,
     pub message: String,
-    /// The errors that the command has printed itself, from which `support::obstacles` also recognizes a state.
-    pub printed: String,
+    pub cause: Cause,
+}
+
+/// The states that can have caused a failure, which `support::obstacles` then looks for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The command has worded the message itself, possibly around the error of a request.
+    Unknown,
+    /// No state: the message says everything.
+    Explained,
+    /// The state of an endpoint, or of its cluster.
+    Endpoint,
+    /// The same, and the request was refused for lack of space.
+    NoSpace,
+    /// The state of any member.
+    AnyMember,
+    /// The same, and a change of members was refused because a voter is down.
+    Unhealthy,
+}
+
+impl Cause {
+    pub fn of(error: &Error) -> Self {
+        match (error, error.row()) {
+            (_, Some(ServerError::Unhealthy)) => Self::Unhealthy,
+            (_, Some(ServerError::BadLeaderTransferee)) => Self::AnyMember,
+            (_, Some(ServerError::NoSpace)) => Self::NoSpace,
+            (Error::Timeout { cause } | Error::Unavailable { cause }, _) if is_tls_mismatch(cause) => Self::Explained,
+            (_, Some(ServerError::NotSupportedForLearner | ServerError::Corrupt | ServerError::Compacted))
+            | (
+                Error::Timeout { .. }
+                | Error::Unavailable { .. }
+                | Error::UnknownOutcome { .. }
+                | Error::Server {
+                    code: Code::Unavailable | Code::DeadlineExceeded,
+                    ..
+                },
+                _,
+            ) => Self::Endpoint,
+            _ => Self::Explained,
+        }
+    }
 }
 
 impl Failure {
@@ -40,14 +79,13 @@ impl Failure {
         Self {
             exit,
             message: message.into(),
-            printed: String::new(),
+            cause: Cause::Unknown,
         }
     }
 
-    /// Records the errors that the command has already printed.
-    pub fn after_printing(mut self, errors: impl IntoIterator<Item = String>) -> Self {
-        self.printed = errors.into_iter().collect::<Vec<_>>().join("\n");
-        self
+    /// Records the states that can have caused this failure.
+    pub fn with_cause(self, cause: Cause) -> Self {
+        Self { cause, ..self }
     }
 
     pub fn arguments(message: impl Into<String>) -> Self {
@@ -66,7 +104,7 @@ impl From<Error> for Failure {
             Some(ServerError::AuthFailed) => Exit::BadConnection,
             _ => Exit::Error,
         };
-        Self::new(exit, explain(&error))
+        Self::new(exit, explain(&error)).with_cause(Cause::of(&error))
     }
 }
 

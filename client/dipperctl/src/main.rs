@@ -278,7 +278,12 @@ fn run(Arguments { global, command }: Arguments) -> Result<(), Failure> {
     } else {
         global
     };
-    dispatch(command, &global).map_err(|failure| obstacles::explain(failure, &global))
+    // `recover` describes each member itself.
+    let expects_service = command.needs_cluster() && !matches!(command, Command::Recover(_));
+    dispatch(command, &global).map_err(|failure| match failure.cause {
+        failure::Cause::Unknown if !expects_service => failure,
+        _ => obstacles::explain(failure, &global),
+    })
 }
 
 fn dispatch(command: Command, global: &Global) -> Result<(), Failure> {

@@ -7,7 +7,7 @@ use clap::Args;
 use super::offline;
 use crate::{
     args::global::Global,
-    failure::{Exit, Failure, explain},
+    failure::{Cause, Exit, Failure, explain},
     output::{go_format, print_line, print_note},
     support::endpoints::EndpointSelection,
 };
@@ -36,7 +36,7 @@ impl Defrag {
 
 /// Defragments one endpoint at a time, like etcdctl, because an etcd member is busy while it defragments.
 pub async fn defragment(selection: &EndpointSelection, global: &Global) -> Result<(), Failure> {
-    let mut errors = Vec::new();
+    let mut has_failed = false;
     for endpoint in selection.endpoints(global).await? {
         let (client, began) = (global.client_of(&[&endpoint])?, Instant::now());
         match client.defragment().await {
@@ -47,12 +47,12 @@ pub async fn defragment(selection: &EndpointSelection, global: &Global) -> Resul
             Err(error) => {
                 let error = explain(&error);
                 print_note(&format!("Failed to defragment etcd member[{endpoint}]. ({error})"));
-                errors.push(error);
+                has_failed = true;
             }
         }
     }
-    if !errors.is_empty() {
-        return Err(Failure::new(Exit::Error, "").after_printing(errors));
+    if has_failed {
+        return Err(Failure::new(Exit::Error, "").with_cause(Cause::Endpoint));
     }
     Ok(())
 }

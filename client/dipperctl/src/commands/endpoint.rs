@@ -11,9 +11,9 @@ use futures_util::{StreamExt as _, stream::FuturesUnordered};
 
 use crate::{
     args::global::Global,
-    failure::{Exit, Failure, explain},
+    failure::{Cause, Exit, Failure, explain},
     output::{Fields, Format, Output, go_format, json, print_line, print_note},
-    support::{endpoints::EndpointSelection, member_id::member_id, obstacles::NOT_TAKEN_OVER},
+    support::{endpoints::EndpointSelection, member_id::member_id},
 };
 
 #[derive(Debug, Args)]
@@ -77,8 +77,7 @@ async fn health(clients: &[(Client, String)], output: Output) -> Result<(), Fail
     let checks = futures_util::future::join_all(checks).await;
     print_health(&checks, output)?;
     if checks.iter().any(|check| check.error.is_some()) {
-        let errors = checks.into_iter().filter_map(|check| check.error);
-        return Err(Failure::new(Exit::Error, "unhealthy cluster").after_printing(errors));
+        return Err(Failure::new(Exit::Error, "unhealthy cluster"));
     }
     Ok(())
 }
@@ -242,8 +241,7 @@ fn fail_quietly_after<T>(responses: &[Result<T, Error>]) -> Result<(), Failure> 
     if responses.iter().all(Result::is_ok) {
         return Ok(());
     }
-    let errors = responses.iter().filter_map(|response| response.as_ref().err());
-    Err(Failure::new(Exit::Error, "").after_printing(errors.map(explain)))
+    Err(Failure::new(Exit::Error, "").with_cause(Cause::Endpoint))
 }
 
 async fn hash_kv(clients: &[(Client, String)], revision: i64, output: Output) -> Result<(), Failure> {
@@ -318,11 +316,11 @@ fn not_moved(error: Error, target: u64) -> Failure {
              `dipperctl member list` and `dipperctl doctor`"
         ),
         Error::UnknownOutcome { cause } => format!(
-            "member {target:x} {NOT_TAKEN_OVER}: {cause}. Find the leader with `dipperctl endpoint status --cluster`"
+            "member {target:x} has not taken over: {cause}. Find the leader with `dipperctl endpoint status --cluster`"
         ),
         other => return other.into(),
     };
-    Failure::new(Exit::Error, text)
+    Failure::new(Exit::Error, text).with_cause(Cause::AnyMember)
 }
 
 /// Asks all endpoints concurrently, so that one that is down does not hide the leader.

@@ -9,7 +9,7 @@ use dipper_client::{
 
 use crate::{
     args::{global::Global, parse::parse_i64, program::print_remark},
-    failure::{Exit, Failure, explain},
+    failure::{Cause, Exit, Failure, explain},
     output::{Fields, Format, Output, json, print_done, print_line},
     support::obstacles,
 };
@@ -112,11 +112,11 @@ fn lease_fields(fields: Fields, id: i64, ttl: i64) -> Fields {
 }
 
 fn failed(what: &str, error: &Error) -> Failure {
-    Failure::new(Exit::Error, format!("failed to {what} lease ({})", explain(error)))
+    Failure::new(Exit::Error, format!("failed to {what} lease ({})", explain(error))).with_cause(Cause::of(error))
 }
 
 fn bad_connection(error: &Error) -> Failure {
-    Failure::new(Exit::BadConnection, explain(error))
+    Failure::new(Exit::BadConnection, explain(error)).with_cause(Cause::of(error))
 }
 
 async fn revoke(id: &Id, global: &Global, output: Output) -> Result<(), Failure> {

@@ -151,7 +151,7 @@ async fn warn_of_silence(client: &Client) -> Infallible {
 /// Reports a watch canceled by the server, in etcdctl's wording.
 fn canceled(reason: &str) -> Failure {
     print_note(&format!("watch was canceled ({reason})"));
-    Failure::new(Exit::Interrupted, "watch is canceled by the server").after_printing([reason.to_owned()])
+    Failure::new(Exit::Interrupted, "watch is canceled by the server")
 }
 
 /// Prints events until the watch fails, and returns that error.

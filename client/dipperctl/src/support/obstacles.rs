@@ -1,46 +1,30 @@
 //! Names the state that has made a request fail, and the next step.
 //!
 //! Members must send etcd's error texts, which do neither: `etcdserver: no leader` may mean a lost quorum or a restore,
-//! and `etcdserver: corrupt cluster` damage or a finished move. The state is read from `/metrics`, which every member
-//! serves in every state, and without a login.
+//! and `etcdserver: corrupt cluster` damage or a finished move. Every member serves a [`MemberState`] in every state,
+//! and without a login.
 
 use std::{collections::BTreeSet, time::Duration};
 
 use dipper_client::{
-    Client, Compare, Error, ServerError,
+    Client, Compare, Error,
     etcdserverpb::{AlarmMember, AlarmType, MemberListRequest, TxnResponse},
 };
-use doctor::Metrics;
 use futures_util::future::join_all;
-use proto::move_alarm;
+use prost::Message as _;
+use proto::overview::{Condition, MemberState};
 
-use crate::{args::global::Global, failure::Failure, output::print_note};
+use crate::{
+    args::global::Global,
+    failure::{Cause, Exit, Failure},
+    output::print_note,
+};
 
 /// Bounds of the time by which the request for the state delays an error. Within them, it is `--command-timeout`.
 const TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const TIMEOUT_MAX: Duration = Duration::from_secs(5);
-
-/// The errors that the state of an endpoint can cause. Each text matches its longer variants too.
-const ERRORS: [ServerError; 6] = [
-    ServerError::NoLeader,
-    ServerError::Timeout,
-    ServerError::NotSupportedForLearner,
-    ServerError::NoSpace,
-    ServerError::Corrupt,
-    ServerError::Compacted,
-];
-/// The same, in the client's words. A deadline that passes during an attempt hides the errors of the earlier attempts.
-const OWN_ERRORS: [&str; 5] = [
-    "no response within",
-    "transport error",
-    "Active Alarm",
-    "alarm CORRUPT",
-    "may lack a quorum",
-];
-/// The errors that the state of any member can cause.
-const PEER_ERRORS: [ServerError; 2] = [ServerError::Unhealthy, ServerError::BadLeaderTransferee];
-/// The same, in the words of `move-leader`.
-pub const NOT_TAKEN_OVER: &str = "has not taken over";
+/// The upper bound for a failure that may have nothing to do with the endpoints.
+const UNKNOWN_CAUSE_TIMEOUT_MAX: Duration = Duration::from_secs(2);
 
 const UNHEALTHY: &str = "A voter is down, or has been reachable for less than 5 s. Run `dipperctl doctor`";
 pub const MOVED: &str =
@@ -49,17 +33,19 @@ const NO_SPACE: &str = "The cluster has reached its quota, or its disks are full
 
 /// Adds a line to `failure` for each state that may have caused it. Must be called outside a Tokio runtime.
 pub fn explain(mut failure: Failure, global: &Global) -> Failure {
-    let errors = format!("{}\n{}", failure.message, failure.printed);
-    if !is_of_endpoint(&errors) && !is_of_peer(&errors) {
+    if !may_depend_on_state(&failure) {
         return failure;
     }
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else {
         return failure;
     };
-    let lines = runtime.block_on(survey(global, &errors));
+    let lines = runtime.block_on(survey(global, failure.cause));
     // A name that is still being resolved must not delay the exit.
     runtime.shutdown_background();
     for line in lines {
+        if failure.message.contains(&line) {
+            continue;
+        }
         if failure.message.is_empty() {
             failure.message = line;
         } else if failure.message.contains("\n  ") {
@@ -73,17 +59,25 @@ pub fn explain(mut failure: Failure, global: &Global) -> Failure {
 }
 
 /// Describes the states that may have caused an `error` of `client`, for a command that goes on.
-pub async fn find(client: &Client, error: &str) -> Vec<String> {
-    if !is_of_endpoint(error) {
+pub async fn find(client: &Client, error: &Error) -> Vec<String> {
+    if Cause::of(error) == Cause::Explained {
         return Vec::new();
     }
-    let metrics = metrics(client).await;
-    metrics.map_or_else(Vec::new, |metrics| describe(client, &metrics))
+    describe_states(client).await
+}
+
+/// Describes the states that keep the member of `client`, or its cluster, from serving.
+pub async fn describe_states(client: &Client) -> Vec<String> {
+    let Some(state) = state(client).await else {
+        return Vec::new();
+    };
+    let lines = [describe_member(client, state), of_cluster(state).map(str::to_owned)];
+    lines.into_iter().flatten().collect()
 }
 
 /// Describes the state of the member of `client`, if that keeps it from serving.
 pub async fn find_at_member(client: &Client) -> Option<String> {
-    describe_member(client, &metrics(client).await?)
+    describe_member(client, state(client).await?)
 }
 
 /// Returns the active alarms. They are read from a status response, because the Alarm RPC needs a quorum.
@@ -118,30 +112,37 @@ pub async fn probe_write(client: &Client, key: &str) -> Result<TxnResponse, Erro
     client.txn().when(never).then_put(key.to_owned(), "").await
 }
 
-fn is_of_endpoint(errors: &str) -> bool {
-    ERRORS.iter().any(|error| errors.contains(error.text())) || OWN_ERRORS.iter().any(|text| errors.contains(text))
+fn may_depend_on_state(failure: &Failure) -> bool {
+    match failure.cause {
+        Cause::Explained => false,
+        // A command without a message, such as `doctor`, has printed its own report.
+        Cause::Unknown => {
+            !failure.message.is_empty() && matches!(failure.exit, Exit::Error | Exit::BadConnection | Exit::Interrupted)
+        }
+        Cause::Endpoint | Cause::NoSpace | Cause::AnyMember | Cause::Unhealthy => true,
+    }
 }
 
-fn is_of_peer(errors: &str) -> bool {
-    PEER_ERRORS.iter().any(|error| errors.contains(error.text())) || errors.contains(NOT_TAKEN_OVER)
-}
-
-async fn survey(global: &Global, errors: &str) -> BTreeSet<String> {
-    let urls = if is_of_peer(errors) {
-        member_urls(global).await.unwrap_or_default()
-    } else {
-        global.endpoints.clone()
+async fn survey(global: &Global, cause: Cause) -> BTreeSet<String> {
+    let urls = match cause {
+        Cause::AnyMember | Cause::Unhealthy => member_urls(global).await.unwrap_or_default(),
+        _ => global.endpoints.clone(),
+    };
+    let timeout_max = match cause {
+        Cause::Unknown => UNKNOWN_CAUSE_TIMEOUT_MAX,
+        _ => TIMEOUT_MAX,
     };
     let global = global.without_login();
     let clients = urls.iter().filter_map(|url| global.client_of(&[url]).ok());
-    let lines = clients.map(async |client| Some(describe(&client, &metrics(&client).await?)));
+    let lines =
+        clients.map(async |client| describe_states(&client.with_deadline(client.deadline().min(timeout_max))).await);
     // The members of a cluster repeat its state.
-    let mut lines: BTreeSet<_> = join_all(lines).await.into_iter().flatten().flatten().collect();
-    // No metric shows a member that is down, and the alarm follows the first refusal.
-    for (error, line) in [(ServerError::Unhealthy, UNHEALTHY), (ServerError::NoSpace, NO_SPACE)] {
-        if lines.is_empty() && errors.contains(error.text()) {
-            lines.insert(line.to_owned());
-        }
+    let mut lines: BTreeSet<_> = join_all(lines).await.into_iter().flatten().collect();
+    // A member that is down reports no state, and the alarm follows the first refusal.
+    match cause {
+        Cause::Unhealthy if lines.is_empty() => lines.extend([UNHEALTHY.to_owned()]),
+        Cause::NoSpace if lines.is_empty() => lines.extend([NO_SPACE.to_owned()]),
+        _ => {}
     }
     lines
 }
@@ -156,51 +157,31 @@ async fn member_urls(global: &Global) -> Option<Vec<String>> {
     Some(urls.filter_map(|urls| urls.into_iter().next()).collect())
 }
 
-/// Returns the metrics of a Dipper member. etcd has some of them too, but other next steps.
-async fn metrics(client: &Client) -> Option<Metrics> {
+/// Returns the state of a Dipper member. etcd and release 0.7 serve none.
+async fn state(client: &Client) -> Option<MemberState> {
     let timeout = client.deadline().clamp(TIMEOUT_MIN, TIMEOUT_MAX);
-    let metrics = Metrics::parse(&client.with_deadline(timeout).page("/metrics").await.ok()?);
-    metrics.get("dipper_ready").is_some().then_some(metrics)
+    MemberState::decode(client.with_deadline(timeout).page(proto::STATE_PAGE).await.ok()?).ok()
 }
 
-fn describe(client: &Client, metrics: &Metrics) -> Vec<String> {
-    let lines = [describe_member(client, metrics), of_cluster(metrics).map(str::to_owned)];
-    lines.into_iter().flatten().collect()
-}
-
-fn describe_member(client: &Client, metrics: &Metrics) -> Option<String> {
+fn describe_member(client: &Client, state: MemberState) -> Option<String> {
+    let text = match state.member() {
+        Condition::Paused => "is paused, because its disk is full. Use another member, and run `dipperctl doctor`",
+        _ if state.is_learner => "is a learner, which neither votes nor serves most requests. Use a voting member",
+        Condition::NoLeader => "has no leader: it is cut off, or the cluster has no quorum. Run `dipperctl doctor`",
+        Condition::CatchingUp => "is catching up with the leader. Use another member, or run `dipperctl doctor`",
+        _ => return None,
+    };
     let endpoints = client.endpoints().collect::<Vec<_>>().join(" or ");
-    of_member(metrics).map(|state| format!("The member at {endpoints} {state}"))
+    Some(format!("The member at {endpoints} {text}"))
 }
 
-fn of_member(metrics: &Metrics) -> Option<&'static str> {
-    if is_set(metrics, "dipper_paused") {
-        Some("is paused, because its disk is full. Use another member, and run `dipperctl doctor`")
-    } else if is_set(metrics, "etcd_server_is_learner") {
-        Some("is a learner, which neither votes nor serves most requests. Use a voting member")
-    } else if !is_set(metrics, "etcd_server_has_leader") {
-        Some("has no leader: it is cut off, or the cluster has no quorum. Run `dipperctl doctor`")
-    } else if is_set(metrics, "dipper_catching_up") {
-        Some("is catching up with the leader. Use another member, or run `dipperctl doctor`")
-    } else {
-        None
+fn of_cluster(state: MemberState) -> Option<&'static str> {
+    match state.cluster() {
+        Condition::Closed | Condition::Restoring => {
+            Some("A restore has closed the cluster, and has not finished. Run `dipperctl doctor` for the next step")
+        }
+        Condition::Moved => Some(MOVED),
+        Condition::Corrupt => Some("The cluster has a CORRUPT alarm. Run `dipperctl doctor` for the next step"),
+        _ => state.has_nospace_alarm.then_some(NO_SPACE),
     }
-}
-
-fn of_cluster(metrics: &Metrics) -> Option<&'static str> {
-    if is_set(metrics, "dipper_restore_unfinished") {
-        Some("A restore has closed the cluster, and has not finished. Run `dipperctl doctor` for the next step")
-    } else if metrics.alarms("CORRUPT").any(move_alarm::is_of_move) {
-        Some(MOVED)
-    } else if metrics.alarms("CORRUPT").next().is_some() {
-        Some("The cluster has a CORRUPT alarm. Run `dipperctl doctor` for the next step")
-    } else if metrics.alarms("NOSPACE").next().is_some() {
-        Some(NO_SPACE)
-    } else {
-        None
-    }
-}
-
-fn is_set(metrics: &Metrics, gauge: &str) -> bool {
-    metrics.get(gauge) > Some(0.0)
 }

@@ -216,8 +216,7 @@ pub async fn header(client: &Client, key: &Bytes) -> Result<ResponseHeader, Erro
 
 /// Returns whether `error` means that the keys are in another cluster. The archive still has their past.
 pub fn is_moved(error: &Error) -> bool {
-    matches!(error, Error::Server { code: Code::FailedPrecondition, text, .. }
-        if text.starts_with("dipper: the keys with the prefix"))
+    error.reason() == Some(proto::Reason::KeysMoved)
 }
 
 /// Prints the time and revision that a command reads on standard error.

@@ -45,7 +45,7 @@ async fn warn(client: &Client, error: &Error) {
     let endpoints = client.endpoints().collect::<Vec<_>>().join(",");
     let text = explain(error);
     print_note(&format!("{endpoints} is unavailable, retrying: {text}"));
-    for line in obstacles::find(client, &text).await {
+    for line in obstacles::find(client, error).await {
         print_note(&line);
     }
 }

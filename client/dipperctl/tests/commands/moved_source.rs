@@ -1,6 +1,8 @@
 //! A cluster that a move has closed stays closed, and does not look alive.
 
 use dipper_client::{ServerError, etcdserverpb::AlarmType};
+use prost::Message as _;
+use proto::overview::{Condition, MemberState};
 use testkit::{Cluster, Kind, text::assert_contains};
 
 use super::{
@@ -33,7 +35,7 @@ async fn alarm_disarm_keeps_only_the_alarm_of_the_move() {
 async fn backups_of_a_moved_source_fail_and_keep_the_last_good_file() {
     let directory = tempfile::tempdir().unwrap();
     let scheduled = format!("--backup-dir={}", directory.path().join("scheduled").display());
-    let (source, _destination) = moved(&[&scheduled, "--backup-interval=1s"]).await;
+    let (source, _destination) = moved(&[&scheduled, "--backup-interval=10s"]).await;
     let file = directory.path().join("nightly.db");
     std::fs::write(&file, "last good").unwrap();
     let output = refusal(&["--endpoints", &source.url, "snapshot", "save", file.to_str().unwrap()]);
@@ -43,4 +45,13 @@ async fn backups_of_a_moved_source_fail_and_keep_the_last_good_file() {
     wait_for("scheduled backups to fail", || {
         source.cluster.metrics(0).contains("\ndipper_backup_failing 1")
     });
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn moved_source_serves_its_state_and_a_refused_command_names_it() {
+    let (source, _destination) = moved(&[]).await;
+    let page = source.client.page(proto::STATE_PAGE).await.unwrap();
+    assert_eq!(MemberState::decode(page).unwrap().cluster(), Condition::Moved);
+    let output = refusal(&["--endpoints", &source.url, "put", "owner", "old clients"]);
+    assert_contains(&output, "A move has closed the cluster");
 }

@@ -4,11 +4,12 @@
 use std::sync::Arc;
 
 use doctor::{Cluster, Connection, MemberReport, Verdict};
+use prost::Message as _;
 use proto::{
     Error,
     etcdserverpb::{AlarmMember, AlarmType},
     node::Custody,
-    overview::{self, Condition, Finding, LookRequest, LookResponse},
+    overview::{self, Condition, Finding, LookRequest, LookResponse, MemberState},
 };
 use tonic::{
     Code,
@@ -17,6 +18,7 @@ use tonic::{
 };
 
 use crate::{
+    lifecycle::Link,
     member::{Admin, Member},
     metrics::recent,
     rpc::{audit::Summary, call::Context, caller::Caller, request::Head, response_body::HttpResponse, table::Rpc},
@@ -26,18 +28,22 @@ use crate::{
 pub async fn look<M: Admin>(member: &M, _: LookRequest, caller: &Caller) -> Result<LookResponse, Error> {
     let mut cluster = member.cluster_overview().await;
     let view = member.view();
+    let mut departure = None;
     // Only root sees these, because a restore names the files and buckets of backups, and a move names parts of keys.
     if view.auth().may_administer(&caller.principal).is_ok() {
         if let Some(restore) = view.membership().unfinished_restore() {
             Arc::make_mut(&mut cluster).restore = Some(restore.clone());
         }
+        departure = view.departure();
         let moves = &view.moved().table().moves;
         if !moves.is_empty() {
             Arc::make_mut(&mut cluster).moves.clone_from(moves);
         }
     }
     let connection = connection(&cluster, view.auth().is_enabled());
-    let findings = doctor::findings(&cluster).into_iter();
+    let findings = doctor::findings(&cluster)
+        .into_iter()
+        .chain(departure.as_ref().map(doctor::finding_of_departure));
     Ok(LookResponse {
         findings: findings.map(|found| finding(found, &connection)).collect(),
         members: cluster
@@ -67,6 +73,32 @@ pub(crate) async fn members_page<M: Admin>(context: &Context<M>, headers: Header
     let cluster = context.member.cluster_overview().await;
     drop(call.end(Ok(()), |()| Summary::default()).await);
     page(StatusCode::OK, "application/json", doctor::members_page(&cluster))
+}
+
+/// Serves [`proto::STATE_PAGE`].
+pub(crate) fn state_page<M: Member>(member: &M) -> HttpResponse {
+    let (status, view) = (member.cluster_status(), member.view());
+    let has_alarm = |kind| view.alarms().iter().any(|alarm| alarm.alarm() == kind);
+    let own = if status.is_paused {
+        Condition::Paused
+    } else if status.leader == 0 {
+        Condition::NoLeader
+    } else if member.lifecycle().link() == Link::CatchingUp {
+        Condition::CatchingUp
+    } else {
+        Condition::Normal
+    };
+    let cluster = match view.custody() {
+        Custody::Open | Custody::Standby if has_alarm(AlarmType::Corrupt) => Condition::Corrupt,
+        custody => condition_of(custody),
+    };
+    let state = MemberState {
+        member: own.into(),
+        is_learner: member.is_learner(),
+        cluster: cluster.into(),
+        has_nospace_alarm: has_alarm(AlarmType::Nospace),
+    };
+    page(StatusCode::OK, "application/x-protobuf", state.encode_to_vec())
 }
 
 /// Returns the condition of the responding member. Its own trouble comes first, because its view of the cluster may then

@@ -152,6 +152,9 @@ impl<M: Admin> RequestRouter<M> {
         if request.uri().path() == doctor::MEMBERS_PAGE && request.method() == http::Method::GET {
             return overview::members_page(&self.context, request.into_parts().0.headers).await;
         }
+        if request.uri().path() == proto::STATE_PAGE && is_dipper_client(request.headers()) {
+            return overview::state_page(&*self.context.member);
+        }
         let origin = self.web.allowed_origin(&request);
         let mut reply = if request.method() == http::Method::OPTIONS {
             origin_checks::preflight()

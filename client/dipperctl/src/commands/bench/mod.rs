@@ -75,8 +75,7 @@ impl Bench {
             };
             report.print(output.format)?;
             if report.outcome.done() == 0 && !report.outcome.errors.is_empty() {
-                let errors = report.outcome.errors.into_keys();
-                return Err(Failure::new(Exit::Error, "every request has failed").after_printing(errors));
+                return Err(Failure::new(Exit::Error, "every request has failed"));
             }
             Ok(())
         };

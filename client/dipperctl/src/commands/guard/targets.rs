@@ -82,7 +82,7 @@ impl<'a> MemberList<'a> {
             notes.push(format!("cannot read the member list, retrying: {error}"));
             // Only at the start, so that a member's trouble never delays the refresh of addresses.
             if self.members.is_empty() {
-                notes.extend(obstacles::find(&self.client, &error).await);
+                notes.extend(obstacles::describe_states(&self.client).await);
             }
         }
         self.resolve().await;

@@ -145,7 +145,7 @@ fn explain(error: Error) -> String {
             code: Code::Unimplemented,
             ..
         } => "it runs etcd, which needs --force-new-cluster".to_owned(),
-        other if other.to_string().contains(proto::AUDIT_LOG_FAILS.text()) => AUDIT_LOG_FAILS.to_owned(),
+        other if other.reason() == Some(proto::Reason::AuditLogFails) => AUDIT_LOG_FAILS.to_owned(),
         other => cause(other),
     }
 }
