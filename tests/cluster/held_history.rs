@@ -1,6 +1,8 @@
 //! A data directory that holds compacted history for the archive stays usable by the last release, until the
 //! cluster version is raised.
 
+mod archive;
+
 use std::time::Duration;
 
 use testkit::{

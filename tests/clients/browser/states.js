@@ -1,6 +1,6 @@
 "use strict";
 // Opens pages of one member's console, and prints their states and texts as JSON. The suite in
-// client/dipperctl/tests/commands/states judges them. The arguments are the member's URL and a JSON array of `Wanted`.
+// tests/cluster/states judges them. The arguments are the member's URL and a JSON array of `Wanted`.
 
 const assert = require("node:assert/strict");
 const { launch } = require("./browser.js");

@@ -6,6 +6,18 @@ use std::{
     time::{Duration, Instant},
 };
 
+const WAIT: Wait = Wait::up_to(Duration::from_mins(3)).every_ms(100);
+
+/// Polls `is_done` until it returns true. Panics after 3 minutes.
+pub fn wait_for(what: &str, is_done: impl FnMut() -> bool) {
+    WAIT.until(what, is_done);
+}
+
+/// Like [`wait_for`], for an async condition. Other tasks keep running during the wait.
+pub async fn wait_for_async(what: &str, is_done: impl AsyncFnMut() -> bool) {
+    WAIT.until_async(what, is_done).await;
+}
+
 /// A timeout and a polling interval. The timeout starts anew with each wait, and panics when it expires.
 #[derive(Clone, Copy)]
 #[must_use]

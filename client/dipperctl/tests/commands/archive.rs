@@ -3,14 +3,15 @@
 use std::{
     fs,
     thread::sleep,
-    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use dipper_client::Client;
-use serde_json::Value;
+pub use testkit::ctl::await_revision;
 use testkit::{
     Cluster, Kind,
     copies::{State, add_lease_and_user},
+    ctl::ARCHIVE_TIMEOUT,
     files::files_below,
     text::assert_contains,
 };
@@ -18,31 +19,6 @@ use testkit::{
 use super::members::{Members, dipperctl, restored, wait_for};
 
 const ROUNDS: usize = 6;
-/// Time to wait for a change to be archived. The documented limit is 5 s, and the rest is slack for a busy machine.
-const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Waits until the archive covers everything up to `revision` without a gap.
-pub fn await_revision(archive: &str, revision: i64) {
-    let deadline = Instant::now() + ARCHIVE_TIMEOUT;
-    loop {
-        let listed = dipperctl(&["-w", "json", "snapshot", "list", "--from", archive]);
-        let spans: Vec<Value> = serde_json::from_str(&listed).unwrap_or_default();
-        // The first snapshot alone does not count: the leader has yet to record it in a change object.
-        let has_started = |span: &Value| revision > 1 || span["to"] != span["from"];
-        // A new snapshot is a span of its own until the changes reach it.
-        if let [span] = &spans[..]
-            && has_started(span)
-            && span["to_revision"].as_i64() >= Some(revision)
-        {
-            return;
-        }
-        assert!(
-            Instant::now() < deadline,
-            "revision {revision} was not archived without a gap: {listed}"
-        );
-        sleep(Duration::from_millis(200));
-    }
-}
 
 #[tokio::test]
 async fn restores_to_any_time_or_revision() {

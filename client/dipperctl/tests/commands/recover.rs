@@ -3,7 +3,6 @@
 mod access;
 mod disasters;
 mod flag;
-pub mod harness;
 mod releases;
 mod revisions;
 mod running;
@@ -16,9 +15,12 @@ use dipper_client::{
 };
 use proto::recovery::{ContinueAlone, RecordChoice, recover_request::Step};
 use serde_json::Value;
-use testkit::{request, rpc::block_on};
+use testkit::{
+    request,
+    rpc::block_on,
+    site::{Site, WITHIN, state_at},
+};
 
-use self::harness::{Site, WITHIN, state_at};
 use super::{
     follow::follower_of,
     members::{DIPPERCTL, dipperctl, run, start_member, wait_for},

@@ -4,9 +4,16 @@ use std::{fs, time::Duration};
 
 use dipper_client::etcdserverpb::{AuthenticateRequest, auth_client::AuthClient};
 use proto::recovery::RecoverRequest;
-use testkit::{ca::Authority, files, ports::Port, proxy::Proxy, rpc::block_on, text::assert_contains};
+use testkit::{
+    ca::Authority,
+    files,
+    ports::Port,
+    proxy::Proxy,
+    rpc::block_on,
+    site::{PASSWORD, Site},
+    text::assert_contains,
+};
 
-use super::harness::{PASSWORD, Site};
 use crate::members::{DIPPERCTL, dipperctl, refusal, run, wait_for};
 
 #[test]

@@ -2,12 +2,14 @@
 
 use std::fs;
 
-use testkit::{files, ports::Port, text::assert_contains};
-
-use super::{
-    await_archived,
-    harness::{Site, WITHIN},
+use testkit::{
+    files,
+    ports::Port,
+    site::{Site, WITHIN},
+    text::assert_contains,
 };
+
+use super::await_archived;
 use crate::members::{refusal, wait_for};
 
 const STALE: &str = "may lack acknowledged writes";

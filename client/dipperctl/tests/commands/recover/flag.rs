@@ -1,11 +1,11 @@
 //! `--force-new-cluster` takes effect once, on the data that the member has when the flag first appears.
 
-use testkit::rpc::block_on;
-
-use super::{
-    await_archived,
-    harness::{Site, WITHIN},
+use testkit::{
+    rpc::block_on,
+    site::{Site, WITHIN},
 };
+
+use super::await_archived;
 use crate::members::wait_for;
 
 const FLAG: &str = "--force-new-cluster";

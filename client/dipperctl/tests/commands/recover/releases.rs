@@ -5,9 +5,12 @@
 use std::{fs, path::Path, thread, time::Duration};
 
 use proto::{CLUSTER_VERSION, OLDEST_PEER_VERSION};
-use testkit::{programs, wait::Wait};
+use testkit::{
+    programs,
+    site::{Site, WITHIN},
+    wait::Wait,
+};
 
-use super::harness::{Site, WITHIN};
 use crate::members::{DIPPERCTL, wait_for};
 
 /// Longer than a leader needs to raise the version.

@@ -2,12 +2,13 @@
 
 use std::fs;
 
-use testkit::{files, text::assert_contains};
-
-use super::{
-    await_archived,
-    harness::{STEP, Site, WITHIN},
+use testkit::{
+    files,
+    site::{STEP, Site, WITHIN},
+    text::assert_contains,
 };
+
+use super::await_archived;
 use crate::members::{DIPPERCTL, run};
 
 const TOO_LONG: &str = "more than 14 digits";

@@ -3,12 +3,14 @@
 use std::fs;
 
 use dipper_client::Error;
-use testkit::{files, rpc::block_on, text::assert_contains};
-
-use super::{
-    await_archived,
-    harness::{PASSWORD, STEP, Site, WITHIN},
+use testkit::{
+    files,
+    rpc::block_on,
+    site::{PASSWORD, STEP, Site, WITHIN},
+    text::assert_contains,
 };
+
+use super::await_archived;
 use crate::{follow::fill, members::wait_for};
 
 /// Returns a source with authentication and some keys.

@@ -13,13 +13,14 @@ use dipper_client::Client;
 use serde_json::{Value, json};
 use testkit::{
     Cluster,
+    ctl::{dipperctl, dipperctl_path, refusal, run},
     load::{Outcome, Writers},
     rpc::{block_on, runtime},
     text::assert_contains,
+    wait::wait_for,
 };
 
 use super::harness::{head, lines, log_of, options, parse, post, prepare, start, verify};
-use crate::members::{DIPPERCTL, dipperctl, refusal, run, wait_for};
 
 /// Puts keys over gRPC and the Operations stream until `action` returns. Returns the key and revision of each
 /// acknowledged put.
@@ -117,7 +118,7 @@ fn chain_on_stdout_continues_through_kills() {
         .filter(|line| line.starts_with("{\"seq\":"))
         .collect();
     assert_recorded(&puts, &parse(&text));
-    let verified = run(DIPPERCTL, "", &["audit", "verify", "-"], &text);
+    let verified = run(dipperctl_path(), "", &["audit", "verify", "-"], &text);
     assert!(
         String::from_utf8_lossy(&verified.stdout).contains("Seq 1 to "),
         "{verified:?}"
@@ -174,7 +175,7 @@ fn rotation_under_load_and_while_stopped_keeps_the_chain() {
 fn logrotate_with_the_settings_of_the_manual_keeps_the_chain() {
     let mut cluster = start(1, &[]);
     let (log, settings) = (log_of(&cluster, 0), cluster.directory().join("logrotate"));
-    let manual = include_str!("../../../../../docs/operate/secure.md");
+    let manual = include_str!("../../../docs/operate/secure.md");
     let block = manual
         .split("```text\n")
         .find_map(|block| block.strip_prefix("/var/log/dipper/audit.log {"));

@@ -11,11 +11,10 @@ use dipper_client::{
     Client,
     restore::{Phase, RestoreClear, RestoreClose, RestoreStatusRequest, RestoreStep, Step},
 };
-use testkit::rpc::block_on;
-
-use crate::{
-    members::wait_for,
-    recover::harness::{STEP, Site},
+use testkit::{
+    rpc::block_on,
+    site::{STEP, Site},
+    wait::wait_for,
 };
 
 const SOURCE: &str = "'/backups/of monday.db'";

@@ -1,11 +1,10 @@
 //! Compactions leave no gap in the archive, because members keep the changes that are not archived yet.
 
 use dipper_client::Client;
-use testkit::copies::{State, add_lease_and_user};
-
-use super::{
-    archive::await_revision,
-    members::{Members, dipperctl, restored},
+use testkit::{
+    copies::{State, add_lease_and_user},
+    ctl::{await_revision, dipperctl},
+    members::{Members, restored},
 };
 
 #[tokio::test]

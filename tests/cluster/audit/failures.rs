@@ -12,16 +12,18 @@ use std::{
 use dipper_client::Client;
 use serde_json::{Value, json};
 use testkit::{
-    Cluster, programs,
+    Cluster,
+    ctl::{dipperctl_path, refusal, run},
+    programs,
     rpc::block_on,
     small_disk::SmallDisk,
     text::{assert_contains, assert_lacks},
+    wait::wait_for,
 };
 
 use super::harness::{
     SECRET, add_users, client, head, lines, log_of, operations, options, parse, post, prepare, start, token, verify,
 };
-use crate::members::{DIPPERCTL, refusal, run, wait_for};
 
 const FAILING: &str = "dipper_audit_failing";
 const REFUSED: &str = "cannot write its audit log, so it did not execute this request";
@@ -103,7 +105,7 @@ impl Users {
 
 fn doctor(cluster: &Cluster) -> String {
     let arguments = ["--user", &format!("root:{SECRET}"), "doctor", "--watch=0s"];
-    String::from_utf8(run(DIPPERCTL, cluster.client_url(0), &arguments, "").stdout).unwrap()
+    String::from_utf8(run(dipperctl_path(), cluster.client_url(0), &arguments, "").stdout).unwrap()
 }
 
 /// Checks that the log has the login and the denial that were served during the failure, and then its end.
@@ -213,7 +215,11 @@ fn blocked_pipe_withholds_responses_and_then_refuses_only_audited_requests() {
         .position(|line| line["operation"] == "AuditResumed")
         .unwrap();
     assert_failure_is_recorded(&lines.split_off(resumed + 1));
-    assert!(run(DIPPERCTL, "", &["audit", "verify", "-"], &text).status.success());
+    assert!(
+        run(dipperctl_path(), "", &["audit", "verify", "-"], &text)
+            .status
+            .success()
+    );
 }
 
 #[test]

@@ -7,9 +7,7 @@ use std::{
 
 use dipper_client::{Client, ConnectOptions, prefix_end};
 use serde_json::{Value, json};
-use testkit::{Cluster, http::ask, request, rpc::block_on};
-
-use crate::members::dipperctl;
+use testkit::{Cluster, ctl::dipperctl, http::ask, request, rpc::block_on};
 
 /// The password of every user, and the value of every key.
 pub const SECRET: &str = "secret-canary";

@@ -9,9 +9,15 @@ use std::{
     process::Command,
 };
 
-use testkit::{Cluster, ca::Authority, files, ports::Port, programs};
-
-use super::members::{DIPPERCTL, dipperctl, wait_for};
+use testkit::{
+    Cluster,
+    ca::Authority,
+    ctl::{dipperctl, dipperctl_path},
+    files,
+    ports::Port,
+    programs,
+    wait::wait_for,
+};
 
 /// A user and a group ID.
 type Owner = (u32, u32);
@@ -65,7 +71,7 @@ fn drop_in_member_passes_after_an_import_and_a_restore() {
     let snapshot = cluster.directory().join("snapshot.db").display().to_string();
     dipperctl(&["--endpoints", cluster.client_url(0), "snapshot", "save", &snapshot]);
     let etcdutl = cluster.directory().join("etcdutl");
-    symlink(DIPPERCTL, &etcdutl).unwrap();
+    symlink(dipperctl_path(), &etcdutl).unwrap();
     // A directory that the restore creates belongs to the user who runs it.
     for exists in [true, false] {
         cluster.kill(0);

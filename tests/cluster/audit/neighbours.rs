@@ -9,10 +9,16 @@ use std::{
 };
 
 use serde_json::json;
-use testkit::{Cluster, files::files_below, programs, text::assert_contains};
+use testkit::{
+    Cluster,
+    ctl::{dipperctl, dipperctl_path, run},
+    files::files_below,
+    programs,
+    text::assert_contains,
+    wait::wait_for,
+};
 
 use super::harness::{SECRET, add_users, lines, lines_of, log_of, operations, post, prepare, start, verify};
-use crate::members::{DIPPERCTL, dipperctl, run, wait_for};
 
 fn break_log(cluster: &Cluster) {
     fs::rename(log_of(cluster, 0).parent().unwrap(), cluster.directory().join("moved")).unwrap();
@@ -82,7 +88,7 @@ fn own_log_in_the_same_pipe_does_not_split_long_lines() {
         .split_inclusive('\n')
         .filter(|line| line.starts_with(r#"{"seq":"#))
         .collect();
-    let output = run(DIPPERCTL, "", &["audit", "verify", "-"], &audit);
+    let output = run(dipperctl_path(), "", &["audit", "verify", "-"], &audit);
     assert!(output.status.success(), "{output:?}");
 }
 

@@ -18,6 +18,7 @@ use proto::etcdserverpb::{AlarmType, alarm_request::AlarmAction};
 use testkit::{
     Cluster, Kind,
     ca::replace,
+    ctl::dipperctl_path,
     files,
     ports::Port,
     process::KillOnDrop,
@@ -25,6 +26,7 @@ use testkit::{
     proxy::Proxy,
     request,
     rpc::{Rpc, block_on, runtime},
+    site::STEP,
     small_disk::SmallDisk,
     text::assert_lacks,
     values::noise,
@@ -35,7 +37,6 @@ use super::{
     expectations::{Class, State},
     seed::{self, RETAINED_REVISIONS, SHORT_LEASE},
 };
-use crate::{follow::Following, members::DIPPERCTL, recover::harness::STEP};
 
 pub const WAIT: Wait = Wait::up_to(Duration::from_mins(1));
 pub const VOTERS: usize = 3;
@@ -65,7 +66,8 @@ pub struct Scene {
     /// The link on which the subject receives from its peers.
     link: Option<Proxy>,
     disk: Option<SmallDisk>,
-    following: Option<Following>,
+    /// The `dipperctl follow` process of a standby.
+    following: Option<KillOnDrop>,
 }
 
 impl Scene {
@@ -190,7 +192,9 @@ impl Scene {
     fn fall_behind(&mut self, writer: &str) {
         if self.state == State::Following {
             let source = format!("--endpoints={writer}");
-            self.following = Some(Following::start(&[&source, &self.cluster.endpoints()]));
+            let mut command = Command::new(dipperctl_path());
+            command.args(["follow", &source, &self.cluster.endpoints()]);
+            self.following = Some(KillOnDrop(command.spawn().unwrap()));
         }
         self.await_at_last_voter(|contents| contents.contains(&format!("lease {SHORT_LEASE:x};")));
         match self.state {
@@ -420,7 +424,7 @@ impl Scene {
 }
 
 fn keep_alive(url: &str) -> KillOnDrop {
-    let mut command = Command::new(DIPPERCTL);
+    let mut command = Command::new(dipperctl_path());
     command.args(["--endpoints", url, "lease", "keep-alive", &format!("{SHORT_LEASE:x}")]);
     KillOnDrop(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap())
 }

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
-use testkit::{http::ask, proxy::Proxy};
+use testkit::{ctl::refusal, http::ask, proxy::Proxy, site::PASSWORD};
 
 use super::*;
-use crate::{members::refusal, recover::harness::PASSWORD};
 
 const HINT: &str = "A restore has closed the cluster, and has not finished";
 

@@ -106,7 +106,7 @@ impl State {
             Self::Paused => class.is_of_operator(),
             Self::NoSpace => !matches!(class, Put | PutMoved | Health),
             Self::Corrupt => !reads_keys && !changes_keys && !matches!(class, Compact | RestoreStep),
-            Self::ClosedByMove => Self::Corrupt.serves(class) && !matches!(class, Renew | CurrentLeases),
+            Self::ClosedByMove => Self::Corrupt.serves(class) && !matches!(class, Renew | CurrentLeases | Backup),
             Self::Drained => true,
             Self::Following => !changes_keys && class != Renew,
             Self::MovedPrefix => !matches!(class, ReadMoved | PutMoved),

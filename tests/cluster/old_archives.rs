@@ -23,16 +23,13 @@ use dipper_client::{
 };
 use testkit::{
     Cluster, Kind,
+    ctl::{await_revision, dipperctl, dipperctl_path, refusal},
     files::{copy_tree, entry_names, files_below},
     old_data::{AGE_SECONDS, Release, describe_moves, fixture},
     request,
     rpc::{block_on, runtime},
     state,
-};
-
-use super::{
-    archive::await_revision,
-    members::{DIPPERCTL, dipperctl, refusal, wait_for, wait_for_async},
+    wait::{wait_for, wait_for_async},
 };
 
 /// The names of a fixture's `.answers` files.
@@ -115,7 +112,7 @@ fn assert_restores(name: &str) {
                 log_index = format!("--log-index={}", rest.split(' ').next().unwrap());
                 arguments[2] = &log_index;
             }
-            cluster.restore_all(Path::new(DIPPERCTL), &arguments);
+            cluster.restore_all(Path::new(dipperctl_path()), &arguments);
             cluster.start_all_and_probe("/readyz");
             let found = state::dump(cluster.client_url(0), history_from.parse().unwrap(), LOGINS);
             let found = found + &moves(&cluster);

@@ -7,19 +7,22 @@ use proto::{
     node::RunningMember,
     recovery::{RecoverRequest, RecoverResponse, recover_request::Step},
 };
-use testkit::{
-    Cluster, files,
+
+use crate::{
+    Cluster,
+    ctl::{dipperctl, dipperctl_path, refusal},
+    files,
     rpc::{block_on, runtime},
     state,
+    wait::wait_for,
 };
-
-use crate::members::{DIPPERCTL, dipperctl, refusal, wait_for};
 
 pub const PASSWORD: &str = "a-long-password";
 /// Number of revisions that a recovery or a restore skips.
 pub const STEP: i64 = 1_000_000_000;
 pub const WITHIN: Duration = Duration::from_mins(1);
 
+#[must_use]
 pub struct Site {
     pub cluster: Cluster,
     has_auth: bool,
@@ -139,8 +142,10 @@ impl Site {
     /// Replaces the data of all members with `snapshot restore`, and leaves them stopped.
     pub fn restore(&mut self, arguments: &[&str]) {
         (0..self.cluster.len()).for_each(|i| self.wipe(i));
-        self.cluster
-            .restore_all(DIPPERCTL.as_ref(), &[&["snapshot", "restore"], arguments].concat());
+        self.cluster.restore_all(
+            dipperctl_path().as_ref(),
+            &[&["snapshot", "restore"], arguments].concat(),
+        );
     }
 
     pub fn report(&self, i: usize) -> RunningMember {

@@ -15,11 +15,16 @@ use dipper_client::{
     etcdserverpb::{AlarmType, alarm_request::AlarmAction},
 };
 use serde_json::Value;
-use testkit::{Cluster, Kind, process::all_text, programs, request, rpc::block_on, state::dump, text::assert_contains};
-
-use super::{
-    archive::await_revision,
-    members::{DIPPERCTL, Members, dipperctl, refusal, run, wait_for},
+use testkit::{
+    Cluster, Kind,
+    ctl::{await_revision, dipperctl, dipperctl_path, refusal, run},
+    members::Members,
+    process::all_text,
+    programs, request,
+    rpc::block_on,
+    state::dump,
+    text::assert_contains,
+    wait::wait_for,
 };
 
 const LOGINS: &[(&str, &str)] = &[("root", "secret")];
@@ -66,7 +71,7 @@ impl Archived {
     }
 
     fn doctor(&self) -> String {
-        String::from_utf8(run(DIPPERCTL, &self.cluster.endpoints(), &["doctor"], "").stdout).unwrap()
+        String::from_utf8(run(dipperctl_path(), &self.cluster.endpoints(), &["doctor"], "").stdout).unwrap()
     }
 
     /// Runs `snapshot restore` with `dipperctl` or `refusal`.
@@ -92,7 +97,7 @@ impl Archived {
     fn restored_state(&self, flags: &[&str], history_from: i64) -> String {
         let mut restored = Cluster::prepare_dipper(1, &[]);
         let restore = ["snapshot", "restore", "--from", &self.archive, "--bump-revision=0"];
-        restored.restore_all(Path::new(DIPPERCTL), &[&restore[..], flags].concat());
+        restored.restore_all(Path::new(dipperctl_path()), &[&restore[..], flags].concat());
         restored.start_all_and_probe("/readyz");
         dump(restored.client_url(0), history_from, LOGINS)
     }
@@ -129,7 +134,7 @@ impl Archived {
 
     fn spans(&self) -> Vec<Value> {
         let listed = run(
-            DIPPERCTL,
+            dipperctl_path(),
             "",
             &["-w=json", "snapshot", "list", "--from", &self.archive],
             "",
@@ -203,7 +208,7 @@ fn verify_checks_the_new_timeline_after_a_restore() {
     archived.cluster.kill(0);
     fs::remove_dir_all(&archived.cluster.member(0).data_dir).unwrap();
     let restore = ["snapshot", "restore", "--from", &archived.archive, "--bump-above=0"];
-    archived.cluster.restore_all(Path::new(DIPPERCTL), &restore);
+    archived.cluster.restore_all(Path::new(dipperctl_path()), &restore);
     archived.cluster.restart_ready(0);
     let revision = archived.put_archived("new");
     let report = dipperctl(&["snapshot", "verify", "--from", &archived.archive]);
@@ -255,7 +260,7 @@ fn corrupt_snapshot_is_skipped_by_restore_and_reported_by_verify() {
     // More than 64 MiB of changes make the next snapshot due.
     for _ in 0..50 {
         assert!(
-            run(DIPPERCTL, &endpoint, &["put", "large"], &"x".repeat(1_400_000))
+            run(dipperctl_path(), &endpoint, &["put", "large"], &"x".repeat(1_400_000))
                 .status
                 .success()
         );
@@ -399,7 +404,7 @@ fn restore_to_a_relative_time_prints_commands_that_give_other_members_the_same_s
     let output = Command::new("sh")
         .arg("-c")
         .arg(format!("\"$0\" {command}"))
-        .arg(DIPPERCTL)
+        .arg(dipperctl_path())
         .output()
         .unwrap();
     let text = all_text(&output);
@@ -487,7 +492,7 @@ fn restore_keeps_user_and_lease_changes_after_the_last_key_write() {
             file.set_modified(modified - storage_lag).unwrap();
         }
         let restore = [
-            DIPPERCTL,
+            dipperctl_path(),
             "snapshot",
             "restore",
             "--from",

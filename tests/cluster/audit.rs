@@ -10,13 +10,21 @@ use std::{fs, io::Write as _, net::TcpStream, process::Command, time::Duration};
 
 use api::rpc::Rpc;
 use serde_json::{Value, json};
-use testkit::{Cluster, ca::Authority, http::ask, ports::Port, programs, rpc::block_on};
+use testkit::{
+    Cluster,
+    ca::Authority,
+    ctl::{dipperctl, dipperctl_path, refusal, run},
+    http::ask,
+    ports::Port,
+    programs,
+    rpc::block_on,
+    wait::wait_for,
+};
 
 use self::harness::{
     SECRET, SECRET_BASE64, add_users, authorization, client, lines, lines_of, log_of, operations, post, prepare, start,
     token, verify,
 };
-use super::members::{DIPPERCTL, dipperctl, refusal, run, wait_for};
 
 /// The RPCs that are recorded for an exempt user too, in the order of the table.
 const ALWAYS: &str = "MemberAdd MemberRemove MemberUpdate MemberPromote Alarm Defragment Snapshot MoveLeader Downgrade \
@@ -300,7 +308,7 @@ fn restore_is_recorded_at_the_first_start_only() {
     dipperctl(&["--endpoints", cluster.client_url(0), "snapshot", "save", &snapshot]);
     cluster.kill(0);
     fs::remove_dir_all(&cluster.member(0).data_dir).unwrap();
-    cluster.restore_all(DIPPERCTL.as_ref(), &["snapshot", "restore", &snapshot]);
+    cluster.restore_all(dipperctl_path().as_ref(), &["snapshot", "restore", &snapshot]);
     for _ in 0..2 {
         cluster.start_all_and_probe("/readyz");
         assert!(cluster.stop(0, Duration::from_mins(1)).success());
@@ -388,7 +396,7 @@ fn put_with(program: &str, port: &Port, flags: &[String]) -> bool {
 fn certificate_names_the_user_while_authentication_is_disabled() {
     let (cluster, port, [k8s, ann]) = start_with_certificates(["k8s", "ann"]);
     let lines = lines_of(&cluster, || {
-        assert!(put_with(DIPPERCTL, &port, &k8s) && put_with(DIPPERCTL, &port, &ann));
+        assert!(put_with(dipperctl_path(), &port, &k8s) && put_with(dipperctl_path(), &port, &ann));
         // A load balancer's TCP check is not a denial.
         drop(TcpStream::connect(port.address()).unwrap());
         wait_for("the check", || {
@@ -399,7 +407,7 @@ fn certificate_names_the_user_while_authentication_is_disabled() {
 
     let lines = lines_of(&cluster, || {
         assert!(!put_with(
-            DIPPERCTL,
+            dipperctl_path(),
             &port,
             &[ann[0].clone(), "--command-timeout=2s".to_owned()]
         ));

@@ -85,7 +85,7 @@ fn first_row(rpc: Rpc, state: State) -> Row {
             };
             row(Renew, json!({"ID": LEASE})).shows(&encoded(&renewed)).endless()
         }
-        Rpc::LeaseTimeToLive => row(History, json!({"ID": NEW_LEASE, "keys": true})).shows("new-leased"),
+        Rpc::LeaseTimeToLive => row(CurrentLeases, json!({"ID": NEW_LEASE, "keys": true})).shows("new-leased"),
         Rpc::LeaseLeases => row(LocalLeases, none).shows(&encoded(&LeaseStatus { id: LEASE })),
         Rpc::MemberAdd => row(Change, json!({"peerURLs": ["$UNUSED_URL"], "isLearner": true})).exclusive(),
         Rpc::MemberRemove => row(Change, json!({"ID": "$LEARNER_ID"})).exclusive(),

@@ -49,7 +49,7 @@ fn check(state: State) {
     cells.extend(served.into_iter().map(|row| run(&scene, row)));
 
     if state == State::ClosedByMove {
-        super::members::reopen_moved(scene.subject_url(), None);
+        testkit::members::reopen_moved(scene.subject_url(), None);
     }
     scene.leave();
     let contents = seed::contents(&scene.cluster.rpc(VOTERS - 1));

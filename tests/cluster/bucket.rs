@@ -20,13 +20,13 @@ use dipper_client::{Client, Error};
 use rustix::process::{Pid, Signal};
 use testkit::{
     copies::{State, add_lease_and_user},
+    ctl::dipperctl_path,
+    members::{Members, start_member},
     ports::Port,
     process::all_text,
     wait::Wait,
 };
 use tokio::time::{interval, sleep};
-
-use super::members::{DIPPERCTL, Members, start_member};
 
 const WRITERS: u64 = 40;
 /// Interval between the puts of one writer. All writers together send 2,000 writes/s.
@@ -180,7 +180,7 @@ async fn write(client: Client, writer: u64, stop: Arc<AtomicBool>) -> Vec<Write>
 }
 
 fn restore(bucket: &Bucket, data_dir: &Path, as_of: &[&str]) -> i64 {
-    let output = Command::new(DIPPERCTL)
+    let output = Command::new(dipperctl_path())
         .envs(bucket.variables())
         .args(["snapshot", "restore", "--from", "s3://backups/of/it", "--data-dir"])
         .arg(data_dir)

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use testkit::process::KillOnDrop;
+use testkit::{ctl::dipperctl_path, process::KillOnDrop};
 
 use super::{
     cell::{Action, Ending, HUNG_AFTER, Outcome, Row},
@@ -16,7 +16,6 @@ use super::{
     scene::Scene,
     seed::{MOVED_VALUE, NEW_VALUE, OLD_VALUE},
 };
-use crate::members::DIPPERCTL;
 
 /// The commands that contact no cluster.
 const OFFLINE: [&str; 12] = [
@@ -187,7 +186,7 @@ fn members() -> Vec<Row> {
 pub fn run(scene: &Scene, row: &Row, line: &str) -> Outcome {
     let (line, input) = line.split_once(" <<< ").unwrap_or((line, ""));
     let output = tempfile::NamedTempFile::new_in(scene.cluster.directory()).unwrap();
-    let mut command = Command::new(DIPPERCTL);
+    let mut command = Command::new(dipperctl_path());
     command
         .args(
             ["--endpoints", scene.subject_url()]
@@ -225,7 +224,7 @@ pub fn run(scene: &Scene, row: &Row, line: &str) -> Outcome {
 /// Reads the commands from their page of the manual, which another test generates from `--help`.
 #[test]
 fn every_command_has_a_row() {
-    let page = include_str!("../../../../../docs/reference/commands.md");
+    let page = include_str!("../../../docs/reference/commands.md");
     let headings = page.lines().filter(|line| line.starts_with("##"));
     let names: Vec<_> = headings.map(|line| line.trim_start_matches(['#', ' '])).collect();
     assert!(names.contains(&"lease grant"), "{names:?}");

@@ -30,7 +30,7 @@ fn rows() -> [Row; 7] {
 
 /// Opens the pages of the subject's console. Panics if its navigation links to a page without a row.
 pub fn open_all(scene: &Scene) -> Vec<Cell> {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/clients/browser/states");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../clients/browser/states");
     let rows = rows();
     let wanted = rows.iter().map(|row| {
         let has_result = scene.state.serves(row.class) && row.class != Class::Diagnosis;

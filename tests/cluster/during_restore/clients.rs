@@ -3,10 +3,9 @@
 use std::{thread, time::Duration};
 
 use dipper_client::{RegistrationState, ServerError};
-use testkit::{http::ask, rpc::runtime};
+use testkit::{http::ask, rpc::runtime, site::WITHIN};
 
 use super::*;
-use crate::recover::harness::WITHIN;
 
 fn within<F: IntoFuture>(future: F) -> F::Output {
     block_on(async { tokio::time::timeout(WITHIN, future).await.expect("timed out") })

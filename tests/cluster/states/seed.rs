@@ -5,11 +5,10 @@ use proto::etcdserverpb::{
     AuthRoleGetRequest, AuthRoleListRequest, AuthUserGetRequest, AuthUserListRequest, LeaseGrantRequest,
 };
 use testkit::{
+    ctl::dipperctl,
     request::{self, IntoOp, PutExt as _},
     rpc::{Rpc, block_on, call},
 };
-
-use crate::members::dipperctl;
 
 /// Number of revisions that automatic compaction keeps. The cells write fewer.
 pub const RETAINED_REVISIONS: i64 = 500;
