@@ -314,12 +314,12 @@ impl Moved {
 
 /// Returns the end of a sentence about the keys of a move.
 fn whereabouts(moved: &PrefixMove) -> String {
-    let verb = match moved.phase() {
-        MovePhase::Arriving => "are still moving here from",
-        MovePhase::Closed => "are moving to",
-        _ => "have moved to",
+    let text = match moved.phase() {
+        MovePhase::Arriving => "are still moving here from the cluster at",
+        MovePhase::Closed => "are moving to the cluster at",
+        _ => "have moved to the cluster at",
     };
-    format!("{verb} the cluster at {}", moved.destination)
+    format!("{text} {}", moved.destination)
 }
 
 /// Returns `table` as a member of release 0.6 decodes it.

@@ -253,7 +253,7 @@ fn replay<E: Engine>(writer: &mut Writer<'_, E>, entry: &ArchivedEntry, last_rev
     if is_whole {
         follow::replay_access(writer, entry, &mut Vec::new()).map_err(|_| damaged(first))?;
         for request in entry.journal.iter().flat_map(|journal| &journal.alarms) {
-            apply::alarm(writer, request);
+            apply::alarms::apply(writer, request);
         }
     }
     Ok(())

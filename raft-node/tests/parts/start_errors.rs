@@ -340,7 +340,7 @@ const DIRECTORIES: &[DirectoryCase] = &[
             fs::write(d.join("a/FORMAT"), "dipper data directory\nformat: 99\nwho: knows\n").unwrap();
             open(&d.join("a"), None).unwrap_err()
         },
-        "D/a/FORMAT: written by a newer dipper (format 99); this build reads up to 11. Start the newer version again",
+        "D/a/FORMAT: written by a newer dipper (format 99); this build reads up to 12. Start the newer version again",
     ),
     (
         "another member's log",

@@ -18,7 +18,8 @@ fn continue_without_the_last_member(cluster: &mut Cluster) -> i64 {
     cluster.start_all();
     let revision = write(cluster, 2, "abandoned");
     // A clean stop stores the commit index.
-    assert!(cluster.stop(2, WITHIN).success());
+    let status = cluster.stop(2, WITHIN);
+    assert!(status.success(), "{status}:\n{}", cluster.member(2).log_text());
     (0..2).for_each(|i| cluster.kill(i));
     for directory in directories(cluster) {
         files::replace_tree(&directory.with_added_extension("copy"), &directory);

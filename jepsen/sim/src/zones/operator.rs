@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use proto::{
-    OLDEST_PEER_VERSION,
+    LEASE_CLOCK_FROM,
     node::{ChangeZones, LabelMember, Membership, RaiseVersion, ZoneNames, change_zones::Change, command::Op},
 };
 
@@ -25,8 +25,8 @@ impl World {
         let is_unlabelled = |index: &Index| table.member(id_of(*index)).is_some_and(|member| member.zone.is_empty());
         let unlabelled: Vec<Index> = (0..self.members()).filter(is_unlabelled).collect();
         let at = self.random_node();
-        if table.version < OLDEST_PEER_VERSION {
-            let version = OLDEST_PEER_VERSION;
+        if table.version < LEASE_CLOCK_FROM {
+            let version = LEASE_CLOCK_FROM;
             self.submit_operator_command(at, by_root(Op::RaiseVersion(RaiseVersion { version })));
         } else if !unlabelled.is_empty() {
             for index in unlabelled {

@@ -4,7 +4,7 @@
 //! A command yields a response or an error for the client. Either way it counts as applied, identically on every
 //! member. See `store` for batching and publishing, and `writer` for the rows.
 //!
-//! This file dispatches commands, and applies those for compactions and alarms.
+//! This file dispatches commands, and applies compactions.
 //!
 //! | module | role |
 //! |---|---|
@@ -12,6 +12,7 @@
 //! | `txn` | puts, deletes and transactions |
 //! | `compare` | evaluates a transaction's compares |
 //! | `leases` | lease grants, revokes, expiry and checkpoints |
+//! | `alarms` | raises and clears alarms |
 //! | `users` | changes to users and roles |
 //! | `members` | membership changes |
 //! | `follow` | replays the changes of another cluster |
@@ -23,6 +24,7 @@
 //! | `budget` | limits the memory of a response |
 //! | `tally` | counts applied commands for metrics |
 
+pub(crate) mod alarms;
 mod arrival;
 pub(crate) mod budget;
 mod compare;
@@ -43,7 +45,7 @@ use crate::{
     auth::{self, KeyRanges, Principal},
     check,
     engine::Engine,
-    format::{layout, state::header},
+    format::state::header,
     history, integrity,
     read::{
         leases::LeaseChange,
@@ -51,12 +53,11 @@ use crate::{
     },
     store::writer::{PrefetchKey, Writer},
 };
-use bytes::Bytes;
 use proto::{
     Error, Subject, TRANSFERS_FROM,
     etcdserverpb::{
-        AlarmMember, AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, DeleteRangeRequest,
-        PutRequest, PutResponse, alarm_request::AlarmAction, compare::CompareTarget, request_op::Request,
+        AlarmType, CompactionRequest, CompactionResponse, DeleteRangeRequest, PutRequest, PutResponse,
+        compare::CompareTarget, request_op::Request,
     },
     node::{Command, MoveStep, RestoreStep, command::Op, move_step::Step, restore_step},
 };
@@ -106,7 +107,7 @@ pub(crate) fn command<E: Engine>(
             leases::checkpoint(writer, request, changes);
             Ok(Response::CheckpointLeases)
         }
-        Op::Alarm(request) => Ok(Response::Alarm(alarm(writer, request))),
+        Op::Alarm(request) => Ok(Response::Alarm(alarms::apply(writer, request))),
         Op::PublishMember(request) => {
             members::publish(writer, request);
             Ok(Response::PublishMember)
@@ -238,31 +239,4 @@ fn compact<E: Engine>(writer: &mut Writer<'_, E>, request: &CompactionRequest) -
     Ok(CompactionResponse {
         header: header(writer.state.revision),
     })
-}
-
-/// Raises or clears an alarm.
-pub(crate) fn alarm<E: Engine>(writer: &mut Writer<'_, E>, request: &AlarmRequest) -> AlarmResponse {
-    let alarm = (request.alarm, request.member_id);
-    let row = layout::alarm(request.alarm, request.member_id);
-    let is_reported = match request.action() {
-        AlarmAction::Activate if request.alarm != AlarmType::None as i32 => {
-            if writer.registry.alarms.insert(alarm) {
-                writer.set_hashed(row, Bytes::new());
-            }
-            true
-        }
-        AlarmAction::Deactivate if writer.registry.alarms.remove(&alarm) => {
-            writer.remove_hashed(row, &[]);
-            true
-        }
-        _ => false,
-    };
-    let member = AlarmMember {
-        member_id: request.member_id,
-        alarm: request.alarm,
-    };
-    AlarmResponse {
-        header: header(writer.revision()),
-        alarms: is_reported.then_some(member).into_iter().collect(),
-    }
 }

@@ -11,7 +11,7 @@ use proto::{
     node::{Opening, Transfer, Transfers},
 };
 
-use super::{alarm, members, response::Response};
+use super::{alarms, members, response::Response};
 use crate::{engine::Engine, store::writer::Writer};
 
 /// Maximum size of each list of records, which members exchange with the membership. The oldest are dropped.
@@ -75,7 +75,7 @@ pub(super) fn clear_alarm<E: Engine>(writer: &mut Writer<'_, E>, member_id: u64)
         member_id,
         alarm: AlarmType::Corrupt.into(),
     };
-    move_alarm::is_of_move(member_id) && !alarm(writer, &request).alarms.is_empty()
+    move_alarm::is_of_move(member_id) && !alarms::apply(writer, &request).alarms.is_empty()
 }
 
 /// Returns a copy of a client's record that does not keep the log entry in memory.
