@@ -95,6 +95,18 @@ impl Error {
         }
     }
 
+    /// Returns whether no connection was made because one side rejected the other's certificate, or does not speak TLS.
+    /// Unlike an outage, that does not pass.
+    pub fn is_tls_mismatch(&self) -> bool {
+        let (Self::Unavailable { cause } | Self::Timeout { cause }) = self else {
+            return false;
+        };
+        let cause = cause.split_once(" (endpoint").map_or(&cause[..], |(cause, _)| cause);
+        ["ertificate", "UnknownCA", "InvalidContentType"]
+            .iter()
+            .any(|text| cause.contains(text))
+    }
+
     /// Returns true for [`Error::UnknownOutcome`]: the write may or may not have been applied.
     pub fn is_unknown_outcome(&self) -> bool {
         matches!(self, Self::UnknownOutcome { .. })

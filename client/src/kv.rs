@@ -246,6 +246,13 @@ impl<'a> Get<'a> {
     ///
     /// Streaming saves the server from buffering the whole result. Requires Dipper, or etcd 3.7 or later.
     pub async fn send_streamed(self) -> Result<RangeResponse, Error> {
+        self.send_streamed_up_to(usize::MAX).await
+    }
+
+    /// Like [`Get::send_streamed`], but stops at the first chunk that brings the keys and values to `bytes`.
+    ///
+    /// A response that was cut short has `more` set, and has neither a header nor a count.
+    pub async fn send_streamed_up_to(self, bytes: usize) -> Result<RangeResponse, Error> {
         let Self { client, mut request } = self;
         client.add_prefix(&mut request)?;
         retry::read(&client.transport, read_kind(&request), |endpoint, attempt| {
@@ -254,12 +261,19 @@ impl<'a> Get<'a> {
                 let mut stream = kv(&endpoint).range_stream(request_under(request, attempt)).await?;
                 let mut merged = RangeResponse::default();
                 let mut next = stream.get_mut().message().await?;
+                let mut received = 0;
                 while let Some(chunk) = next {
                     let chunk = chunk.range_response.unwrap_or_default();
+                    received += chunk.kvs.iter().map(|kv| kv.key.len() + kv.value.len()).sum::<usize>();
                     merged.kvs.extend(chunk.kvs);
                     merged.header = chunk.header.or(merged.header);
                     merged.more |= chunk.more;
                     merged.count = merged.count.max(chunk.count);
+                    // Only the last chunk has a header.
+                    if received >= bytes && merged.header.is_none() {
+                        merged.more = true;
+                        break;
+                    }
                     next = download(stream.get_mut().message()).await?;
                 }
                 Ok(stream.map(|_| merged))

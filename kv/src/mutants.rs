@@ -54,6 +54,8 @@
 //! | lost-objects-are-gaps | `snapshot verify` reports missing change objects only as a gap |
 //! | lost-heartbeat-is-a-gap | a restore stops at a lost object although it needs none of its changes |
 //! | timelines-need-a-snapshot | a timeline that lost its snapshots is ignored, so an older one is restored |
+//!
+//! `jepsen/transfers` lists the bugs of moves and standbys.
 
 #![allow(
     clippy::disallowed_types,

@@ -119,6 +119,7 @@ fn files_of_a_crate_have_no_import_cycle() {
     let crates = [
         "client/dipperctl/src",
         "client/src",
+        "client/transfer/src",
         "jepsen/checkers/src",
         "jepsen/messages/src",
         "jepsen/requests/src",

@@ -1,5 +1,7 @@
 //! Command failures: etcdctl's exit codes and its one-line message on standard error.
 
+use std::{error, fmt};
+
 use dipper_client::{Code, Error, ServerError};
 use host::{StartError, snapshots::FileError};
 use prost::Message;
@@ -57,7 +59,7 @@ impl Cause {
             (_, Some(ServerError::Unhealthy)) => Self::Unhealthy,
             (_, Some(ServerError::BadLeaderTransferee)) => Self::AnyMember,
             (_, Some(ServerError::NoSpace)) => Self::NoSpace,
-            (Error::Timeout { cause } | Error::Unavailable { cause }, _) if is_tls_mismatch(cause) => Self::Explained,
+            _ if error.is_tls_mismatch() => Self::Explained,
             (_, Some(ServerError::NotSupportedForLearner | ServerError::Corrupt | ServerError::Compacted))
             | (
                 Error::Timeout { .. }
@@ -132,25 +134,56 @@ impl From<FileError> for Failure {
     }
 }
 
+impl From<transfer::Failure> for Failure {
+    fn from(failure: transfer::Failure) -> Self {
+        let mut worded = match *failure.cause {
+            transfer::Cause::Request(error) => error.into(),
+            transfer::Cause::Other(error) => match error.downcast::<Self>() {
+                Ok(own) => *own,
+                Err(other) => Self::new(Exit::Error, other.to_string()),
+            },
+            transfer::Cause::Arguments(text) => Self::arguments(text),
+            transfer::Cause::Unsupported(text) => Self::new(Exit::BadFeature, text),
+            transfer::Cause::Io(text) => Self::new(Exit::Io, text),
+            cause @ transfer::Cause::Interrupted => Self::new(Exit::Interrupted, cause.to_string()),
+            cause @ (transfer::Cause::Refused(_) | transfer::Cause::Plan(_)) => {
+                Self::new(Exit::Error, cause.to_string())
+            }
+        };
+        worded.message.insert_str(0, failure.context);
+        for sentence in failure.advice {
+            worded.message = format!("{}. {sentence}", worded.message);
+        }
+        worded
+    }
+}
+
+impl From<Failure> for transfer::Failure {
+    fn from(failure: Failure) -> Self {
+        Self::other(failure)
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.message)
+    }
+}
+
+impl error::Error for Failure {}
+
 /// Returns the message that etcdctl prints for `error`, followed by the cause of a connection error.
 pub fn explain(error: &Error) -> String {
     match error {
         Error::Timeout { cause } | Error::Unavailable { cause } if cause.contains(NOT_TLS) => {
             format!("{TLS_FAILED}{cause}. If the port serves plaintext, use http://")
         }
-        Error::Timeout { cause } | Error::Unavailable { cause } if is_tls_mismatch(cause) => {
+        Error::Timeout { cause } | Error::Unavailable { cause } if error.is_tls_mismatch() => {
             format!("{TLS_FAILED}{cause}")
         }
         Error::Timeout { cause } | Error::Unavailable { cause } => format!("{DEADLINE_EXCEEDED}{cause}"),
         other => other.to_string(),
     }
-}
-
-/// Returns whether the cause of a connection error is that one side has rejected the other's certificate, or does not
-/// speak TLS.
-pub fn is_tls_mismatch(cause: &str) -> bool {
-    let cause = without_endpoints(cause);
-    cause.contains("ertificate") || cause.contains("UnknownCA") || cause.contains(NOT_TLS)
 }
 
 /// Returns the cause of a connection error without the endpoints that the client appends to it.

@@ -36,6 +36,7 @@ use crate::{
     },
     history::values,
     moved::leases_within,
+    mutants,
     options::Portion,
     read::view::{LeaseRow, View},
     store::apply::restore::record_of,
@@ -90,7 +91,8 @@ impl<E: Engine> Loads<E> {
         let copied = prefixes(false);
         // Keys that were arriving stay with their record, which only a cluster without moves takes from the backup.
         let backup_moves = backup.moved.table().moves.iter();
-        let arriving = backup_moves.filter(|moved| moved.arrival.is_some() && moves.last_id > 0);
+        let has_own_moves = moves.last_id > 0 || mutants::is("restore-omits-arrivals");
+        let arriving = backup_moves.filter(|moved| moved.arrival.is_some() && has_own_moves);
         let arriving = arriving.flat_map(|moved| &moved.prefixes);
         let omitted = Prefixes::new(prefixes(true).as_slice().iter().chain(arriving).cloned());
         let in_copy = leases_within(&backup.snapshot, &copied);
@@ -279,7 +281,11 @@ impl<E: Engine> Loads<E> {
 /// backup, and a cluster that is founded again with the same flags has the same ID.
 fn without_timeouts(table: &PrefixMoves) -> PrefixMoves {
     let mut table = table.clone();
-    for moved in &mut table.moves {
+    for moved in table
+        .moves
+        .iter_mut()
+        .filter(|_| !mutants::is("restore-keeps-timeouts"))
+    {
         moved.timeout_ms = 0;
         moved.source_id = 0;
     }

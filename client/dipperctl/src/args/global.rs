@@ -21,6 +21,7 @@ use crate::{
     output::{Format, Output, print},
 };
 
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:2379";
 /// Default of `--command-timeout`, the same as in etcdctl.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Default of `--dial-timeout`. It also replaces 0, with which every check of a member's reachability would fail.
@@ -37,7 +38,7 @@ pub struct Global {
         long,
         env = "ETCDCTL_ENDPOINTS",
         value_delimiter = ',',
-        default_value = "127.0.0.1:2379",
+        default_value = DEFAULT_ENDPOINT,
         global = true
     )]
     pub endpoints: Vec<String>,
@@ -194,6 +195,16 @@ impl Global {
             is_for_status: true,
             ..self
         }
+    }
+
+    /// Returns whether `--endpoints` differs from its default.
+    pub fn has_named_endpoints(&self) -> bool {
+        self.endpoints != [DEFAULT_ENDPOINT]
+    }
+
+    /// Returns whether a user, a CA or a certificate is set.
+    pub fn has_credentials(&self) -> bool {
+        self.user.is_some() || !self.cacert.is_empty() || !self.cert.is_empty()
     }
 
     /// Returns whether a flag or one of `--endpoints` calls for TLS.

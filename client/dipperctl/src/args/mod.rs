@@ -9,4 +9,5 @@ pub mod positional;
 pub mod prefixes;
 pub mod program;
 pub mod secret;
+pub mod skipped;
 pub mod syntax;

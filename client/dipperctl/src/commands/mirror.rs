@@ -22,6 +22,7 @@ use dipper_client::{
     etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp, TxnRequest, request_op::Request},
     mvccpb::{Event, KeyValue, event::EventType},
 };
+use transfer::retry;
 
 use crate::{
     args::{
@@ -30,7 +31,7 @@ use crate::{
     },
     failure::Failure,
     output::{go_format::quoted, print_line},
-    support::{moved, retry::retry},
+    support::moved,
 };
 
 /// Number of keys per page of the initial copy.

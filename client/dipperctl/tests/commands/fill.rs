@@ -20,7 +20,7 @@ use testkit::{
 use super::{
     archive::await_revision,
     follow::{Following, fill},
-    members::{DIPPERCTL, dipperctl, refusal, restored, wait_for, wait_for_async},
+    members::{DIPPERCTL, dipperctl, refusal, restored, run, wait_for, wait_for_async},
     move_limits::Single,
 };
 
@@ -152,18 +152,12 @@ async fn unfit_destination_is_refused_before_the_download() {
         dipperctl(&[&["--endpoints", &secured.url], line].concat());
     }
     let (small, unwritten) = (empty(&["--quota-backend-bytes=10000"]), empty(&[]));
-    let mut pinned = Cluster::prepare_dipper(3, &[]);
-    // The cluster version stays low while a member has never started.
-    pinned.restart(0);
-    pinned.restart_ready(1);
-    let pinned = pinned.client_url(0);
     for (from, to, option, reason) in [
         (&source, &written.url[..], "", "holds data"),
         (&source, &leased.url, "", "holds data"),
         (&source, &written.url, "--prefix=pods/ --refill", "holds data"),
         (&unwritten, &unwritten.url, "", "the same cluster"),
         (&source, &small.url, "", "Raise --quota-backend-bytes"),
-        (&source, pinned, "", "cluster version 10"),
         (&source, &secured.url, "--dest-user=root:own", "auth disable"),
         (&source, &unwritten.url, "--prefix=pod/", "no key with the prefix"),
     ] {
@@ -273,29 +267,46 @@ async fn standbys_and_sources_of_the_last_release_still_move() {
         cluster.start_all();
         Single::of(cluster)
     };
-    for is_upgraded in [false, true] {
-        let source = start(Cluster::prepare_dipper(1, &[]), false);
+    for (is_source_upgraded, is_standby_upgraded) in [(false, false), (false, true), (true, false)] {
+        let source = start(Cluster::prepare_dipper(1, &[]), is_source_upgraded);
         source.client.put("a", "1").await.unwrap();
-        let file = source.cluster.directory().join("snapshot").display().to_string();
-        dipperctl(&["--endpoints", &source.url, "snapshot", "save", &file]);
-        let cluster = Cluster::prepare_dipper(1, &[]);
-        cluster.restore_all(&programs::last_dipperctl(), &["snapshot", "restore", &file, "--follow"]);
-        let mut standby = start(cluster, is_upgraded);
+        let standby = start(Cluster::prepare_dipper(1, &[]), is_standby_upgraded);
         let mut following = Following::start(&["--endpoints", &source.url, &standby.url]);
         source.client.put("a", "2").await.unwrap();
         following.wait_for_catch_up(&source.client, &standby.client).await;
         drop(following);
         source.client.user_add("app", "secret").await.unwrap();
-        if is_upgraded {
-            standby.cluster.await_version();
-        } else {
-            assert_contains(&source.refused_move_to(&standby), "Make the same changes in both");
-            standby.client.user_add("app", "secret").await.unwrap();
-            let old = start(Cluster::prepare_dipper(1, &[]), false);
-            assert_contains(&source.refused_move_to(&old), "needs Dipper 0.7");
-        }
         dipperctl(&["--endpoints", &source.url, "move", "--max-pause=1m", &standby.url]);
         source.client.put("a", "3").await.unwrap_err();
+        let resume = ["--endpoints", &source.url, "move", "--resume", &standby.url];
+        assert_contains(&dipperctl(&resume), "already open");
         source.assert_moved_to(&standby);
+    }
+}
+
+#[tokio::test]
+#[ignore = "make test-compat: needs the last release"]
+async fn prefixes_that_the_last_release_moved_are_recognized_without_a_receipt() {
+    let source = source_of(Kind::Dipper).await;
+    let (new, used) = (empty(&[]), empty(&[]));
+    source.client.put("leases/a", "1").await.unwrap();
+    used.client.put("own", "1").await.unwrap();
+    for (prefix, destination) in [("--prefix=pods/", &new), ("--prefix=leases/", &used)] {
+        let arguments = ["move", prefix, "--yes", "--max-pause=1m", &destination.url];
+        let moved = run(
+            programs::last_dipperctl().to_str().unwrap(),
+            &source.url,
+            &arguments,
+            "",
+        );
+        assert!(moved.status.success(), "{moved:?}");
+        dipperctl(&[
+            "--endpoints",
+            &source.url,
+            "move",
+            prefix,
+            "--remove-copy",
+            &destination.url,
+        ]);
     }
 }

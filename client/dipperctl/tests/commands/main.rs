@@ -29,6 +29,7 @@ mod move_kubernetes;
 mod move_limits;
 mod move_prefix;
 mod move_recovery;
+mod move_safety;
 mod move_seeds;
 mod moved_source;
 mod moving;

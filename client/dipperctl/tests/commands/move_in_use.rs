@@ -1,4 +1,4 @@
-//! `move --prefix` into a cluster that is in use, and back. `move_in_use_seeds` interrupts it.
+//! `move --prefix` into a cluster that is in use, and back. `jepsen/transfers` interrupts it.
 
 use std::time::Duration;
 

@@ -2,7 +2,6 @@
 
 use std::process::Command;
 
-use dipper_client::follow::{MoveStatusRequest, MoveStep, PrefixMove, Step};
 use testkit::{process::all_text, text::assert_contains};
 
 use super::{
@@ -62,6 +61,14 @@ async fn built_in_resources_get_their_override_and_other_parts_of_the_store_are_
     }
     let follow = ["--endpoints", &source.url, "follow", "--prefix=/registry/pod", url];
     assert_contains(&refusal(&follow), "ends within the name");
+    let follow = [
+        "--endpoints",
+        &source.url,
+        "follow",
+        "--prefix=/registry/services/",
+        url,
+    ];
+    assert_contains(&refusal(&follow), "cannot start on a standby of them");
     assert_eq!(destination.revision().await, 2);
     let (is_moved, messages) = try_move(&source, "/app/pay.ex", &["--yes"], &destination);
     assert!(is_moved && !messages.contains("Kubernetes"), "{messages}");
@@ -71,19 +78,13 @@ async fn built_in_resources_get_their_override_and_other_parts_of_the_store_are_
 async fn custom_resource_that_an_earlier_release_moved_can_return() {
     const WIDGETS: &str = "/registry/pay.example/widgets/";
     let widget = format!("{WIDGETS}w");
-    let main = cluster_with(&["/registry/namespaces/shop", &widget], &[]).await;
-    let other = cluster_with(&["/registry/namespaces/shop", &widget, &widget], &[]).await;
-    let status = other.client.move_status(&MoveStatusRequest::default()).await.unwrap();
-    let moved = PrefixMove {
-        id: 1,
-        prefixes: vec![WIDGETS.into()],
-        destination_id: status.header.unwrap().cluster_id,
-        ..PrefixMove::default()
-    };
-    for step in [Step::Close, Step::Confirm, Step::Finish] {
-        let step = Some(step(moved.clone()));
-        main.client.move_step(&MoveStep { step }).await.unwrap();
+    let (main, other) = (cluster_with(&[&widget], &[]).await, cluster_with(&["own"], &[]).await);
+    // Without a namespace, the keys are not known to be those of Kubernetes.
+    assert!(try_move(&main, WIDGETS, &["--yes"], &other).0);
+    for cluster in [&main, &other] {
+        cluster.client.put("/registry/namespaces/shop", "1").await.unwrap();
     }
+    other.client.put(widget.clone(), "2").await.unwrap();
     let (is_moved, messages) = try_move(&other, WIDGETS, &["--yes"], &main);
     assert!(is_moved, "{messages}");
     assert_eq!(main.client.get(widget).await.unwrap().kvs[0].version, 2);

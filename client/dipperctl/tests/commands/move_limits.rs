@@ -197,8 +197,14 @@ async fn move_to_etcd_fails_if_a_password_changed_after_the_snapshot() {
     source.client.user_change_password("app", "new").await.unwrap();
     let output = source.refused_move_to(&destination);
     assert!(output.contains("(a password"), "{output}");
-    destination.client.user_change_password("app", "new").await.unwrap();
-    source.move_to(&destination);
+    destination
+        .client
+        .user_change_password("app", "mistyped")
+        .await
+        .unwrap();
+    assert!(source.refused_move_to(&destination).contains("--skip-check passwords"));
+    let arguments = ["--endpoints", &source.url, "move", "--max-pause=1m", &destination.url];
+    dipperctl(&[&arguments[..], &["--skip-check=passwords"]].concat());
 }
 
 async fn assert_compactions_are_followed(to: &Kind) {

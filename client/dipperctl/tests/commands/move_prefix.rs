@@ -425,36 +425,6 @@ async fn follow_survives_compactions_at_the_latest_revision() {
 }
 
 #[tokio::test]
-#[ignore = "make test-compat: needs the last release"]
-async fn move_waits_for_the_cluster_version() {
-    let source = source_with(&[]).await;
-    let mut cluster = Cluster::prepare_dipper(3, &[]);
-    let file = cluster.directory().join("snapshot").display().to_string();
-    dipperctl(&["--endpoints", &source.url, "snapshot", "save", &file]);
-    // Under a leader of the last release, a restored cluster keeps its low version while a member has never started.
-    cluster
-        .member_mut(0)
-        .arguments
-        .push("--election-timeout=20000".to_owned());
-    cluster.member_mut(1).binary = testkit::programs::last_release();
-    cluster.restore_all(Path::new(DIPPERCTL), &["snapshot", "restore", &file]);
-    cluster.restart(0);
-    cluster.restart_ready(1);
-    let (old, destination) = (Single::of(cluster), pods_of(&source));
-    assert_contains(
-        &refusal(&arguments(&old, "", &destination.url)),
-        "whose cluster version has risen",
-    );
-    let close = Step::Close(PrefixMove {
-        id: 1,
-        prefixes: vec!["pods/".into()],
-        ..PrefixMove::default()
-    });
-    let refused = old.client.move_step(&MoveStep { step: Some(close) }).await.unwrap_err();
-    assert_eq!(refused.row(), Some(&dipper_client::ServerError::NotCapable));
-}
-
-#[tokio::test]
 async fn prefix_follows_an_archive_and_then_moves() {
     let directory = tempfile::tempdir().unwrap();
     let archive = directory.path().display().to_string();

@@ -32,10 +32,10 @@ use super::{
 
 const PAGE: &str = include_str!("../../../../docs/operate/migrate.md");
 
-/// The starts of the gRPC messages that close the source, reopen it and open the destination, with their length prefixes.
+/// The starts of the gRPC messages that close the source, reopen it and open the destination.
 const CLOSE_SOURCE: &[u8] = b"\0\0\0\0\x0e\x08\x01\x10";
 const REOPEN_SOURCE: &[u8] = b"\0\0\0\0\x0e\x08\x02\x10";
-const OPEN_DESTINATION: &[u8] = b"\0\0\0\0\x04\x10\x01\x20";
+const OPEN_DESTINATION: &[u8] = b"\x10\x01\x20\0\x32";
 
 /// Maximum number of connections that a relay accepts.
 const CONNECTIONS_MAX: usize = 10_000;
@@ -364,11 +364,10 @@ async fn resumed_move_copies_leases_that_the_destination_lacks() {
 #[tokio::test]
 async fn move_refuses_to_resume_with_an_open_destination_that_has_other_data() {
     let pair = Pair::start().await;
-    // A raised revision would leave no history to compare.
     dipperctl(&["follow", "--end", "--force", "--bump-revision=0", &pair.destination.url]);
     pair.destination.client.put("b", "1").await.unwrap();
     pair.source.raise(AlarmType::Corrupt, 0).await;
-    assert_contains(&pair.run("Finish the move", false), "the clusters differ");
+    assert_contains(&pair.run("Finish the move", false), "it has no record of this move");
 }
 
 #[tokio::test]

@@ -1,57 +1,36 @@
-//! `follow` and `move`: replicate a source cluster to a destination, then switch clients over to it.
-//!
-//! ```text
-//!   source --watch--> link --Follow RPC, or one transaction per revision--> destination
-//!                      ^                                                         |
-//!                      +------------------ compare events -------watch-----------+
-//! ```
-//! An empty destination is first filled from a snapshot: see `fill`. Revision numbers stay identical, so clients can resume where
-//! they left off. This tool is stateless: after an interruption it resumes from the destination's revision.
-//!
-//! With `--prefix`, only some keys are copied, and the source goes on serving the others: see `prefix`.
+//! `follow` and `move`: the flags and the output of the commands that the crate `transfer` runs.
 
-mod advice;
-mod alarms;
-mod archived;
-mod compaction;
-mod compare;
-mod deletes;
-mod download;
-mod etcd;
-mod feed;
-mod fill;
-mod interrupted_move;
-mod leases;
-mod link;
-mod moves_of_source;
-mod prefix;
-mod progress;
-mod raise;
-mod refusal;
-mod request_size;
-mod revision;
-mod shared_archive;
-mod spool;
-mod standby;
-mod switchover;
-mod target;
-mod transaction;
-mod users;
+mod outcome;
+mod refusals;
+mod suggestion;
 
-use std::time::Duration;
+use std::{
+    path::{PathBuf, absolute},
+    time::Duration,
+};
 
+use archive::Until;
 use clap::Args;
+use host::snapshots::Import;
+use proto::{LEASE_GRACE_MAX, Prefixes};
+use transfer::{
+    archived,
+    checks::Skipped,
+    plan::{Command, Intent},
+    run::{Job, run},
+};
 
-use self::{fill::FillArgs, link::Link, prefix::PrefixSwitch, progress::Progress, raise::Bump};
+use self::suggestion::Suggestions;
 use crate::{
     args::{
         global::{Destination, Global},
         parse::duration,
         prefixes::PrefixArgs,
+        skipped::SkipArgs,
     },
-    failure::{Exit, Failure},
-    output::print_note,
-    support::archive::Location,
+    failure::Failure,
+    output::timestamp,
+    support::{archive::Location, frontend::Terminal, past::with_archive, revisions},
 };
 
 #[derive(Debug, Args)]
@@ -62,157 +41,209 @@ pub struct Follow {
     /// Stop following and enable writes on the destination in its current state; use this when the source is lost
     #[arg(long, conflicts_with_all = ["from", "prefix", "refill"])]
     end: bool,
-    /// With --end: open the standby although its source is running
+    /// With --end: open the standby although its source may be running
     #[arg(long, requires = "end")]
     force: bool,
     #[command(flatten)]
-    fill: FillArgs,
-    #[command(flatten)]
-    bump: Bump,
-    #[command(flatten)]
-    keys: PrefixArgs,
-    #[command(flatten)]
-    to: DestinationArgs,
+    shared: SharedArgs,
 }
 
 #[derive(Debug, Args)]
-#[allow(clippy::struct_excessive_bools)] // These are flags.
-#[command(mut_arg("bump_revision", |flag| flag.requires("abandon").requires("prefix")))]
+#[expect(clippy::struct_excessive_bools, reason = "these are flags")]
+#[command(mut_arg("bump_revision", |flag| flag.requires("abandon")))]
 #[command(mut_arg("refill", |flag| flag.conflicts_with_all(["resume", "abandon", "remove_copy"])))]
 pub struct Move {
     /// Maximum write pause; if the switchover takes longer, abort it and re-enable writes on the source
     #[arg(long, default_value = "4s", value_parser = duration)]
     max_pause: Duration,
+    /// From etcd, which renews leases until it is stopped: how long a lease outlasts its TTL unless it is renewed on the
+    /// destination; at most 1h
+    #[arg(long, value_name = "TIME", default_value = "1m", value_parser = lease_grace)]
+    lease_grace: Duration,
+    /// Check both clusters and describe the move, but change nothing
+    #[arg(long, conflicts_with_all = ["resume", "abandon", "remove_copy"])]
+    dry_run: bool,
+    /// Do not ask before the move
+    #[arg(long)]
+    yes: bool,
     /// Finish a move that ended with the source closed: repeat the last checks and enable writes on the destination
     #[arg(long, conflicts_with = "max_pause")]
     resume: bool,
-    #[command(flatten)]
-    fill: FillArgs,
-    #[command(flatten)]
-    keys: PrefixArgs,
     /// With --prefix: move a prefix, or remove its old copy, even if it has no key
     #[arg(long, requires = "prefix")]
     allow_empty: bool,
-    /// With --prefix: do not ask before moving into a cluster that is in use, or to one without a watcher
-    #[arg(long, requires = "prefix")]
-    yes: bool,
     /// Give up an interrupted move, and let the source serve the keys again
     #[arg(long, group = "forceable", conflicts_with_all = ["max_pause", "resume"])]
     abandon: bool,
-    /// With --prefix and --abandon: the destination is lost for good, together with any write that it accepted. With --remove-copy:
-    /// the destination was restored from a backup that was taken after the move
-    #[arg(long, requires = "forceable", requires = "prefix")]
+    /// With --abandon: the destination is given up, together with any write that it accepted. With --remove-copy: the
+    /// destination was restored from a backup that was taken after the move
+    #[arg(long, requires = "forceable")]
     force: bool,
-    #[command(flatten)]
-    bump: Bump,
     /// With --prefix: delete the source's old copy of keys that have moved
     #[arg(long, group = "forceable", requires = "prefix", conflicts_with_all = ["max_pause", "resume", "abandon"])]
     remove_copy: bool,
     #[command(flatten)]
-    to: DestinationArgs,
+    shared: SharedArgs,
 }
 
+/// The flags of both commands.
 #[derive(Debug, Args)]
-struct DestinationArgs {
+struct SharedArgs {
+    /// Replace the keys of a standby that can no longer follow, for example after the source's compaction
+    #[arg(long)]
+    refill: bool,
+    /// Directory for temporary copies of the source's data [default: the system's temporary directory]
+    #[arg(long, value_name = "DIR")]
+    scratch_dir: Option<PathBuf>,
+    /// When writes may be lost: how much to raise the revision, so that clients list again. 0 keeps the revision
+    #[arg(long, value_name = "AMOUNT", default_value_t = Import::STEP, value_parser = revisions::parser())]
+    bump_revision: i64,
+    #[command(flatten)]
+    keys: PrefixArgs,
+    #[command(flatten)]
+    skipped: SkipArgs,
     /// Endpoints of an empty Dipper cluster, of a standby, or of an etcd restored from a snapshot of the source
     destination: String,
     #[command(flatten)]
     credentials: Destination,
 }
 
-impl DestinationArgs {
-    fn global(self, global: &Global) -> Result<Global, Failure> {
-        global.for_destination(&self.destination, self.credentials)
-    }
-}
-
 impl Follow {
     /// Follows the source until an error occurs or, with `--end`, enables writes on the destination and returns.
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let to = self.to.global(global)?;
-        if self.end {
-            return standby::end(global, &to, self.bump, self.force).await;
-        }
-        self.fill.choose_scratch_directory();
-        let prefixes = self.keys.prefixes();
-        let destination = to.client()?;
+        let intent = if self.end { Intent::End } else { Intent::Follow };
+        let (mut command, destination, skipped) = self.shared.prepare(intent, global)?;
         if self.archive.from.is_some() {
-            if let Some(fill) = self.fill.find(&to, &prefixes).await? {
-                Box::pin(fill.copy_archive(&self.archive)).await?;
-            }
-            return archived::follow(&self.archive, destination, &prefixes, &mut Progress::new()).await;
+            return follow_archive(&self.archive, &command, &destination, &skipped).await;
         }
-        let source = global.client()?;
-        prefix::check_resources(&source, &destination, &prefixes).await?;
-        interrupted_move::check_source_is_open(&source, &destination).await?;
-        if let Some(fill) = self.fill.find(&to, &prefixes).await? {
-            Box::pin(fill.copy_cluster(&source)).await?;
+        command.is_forced = self.force;
+        if self.end && !global.has_named_endpoints() {
+            command.source_endpoints.clear();
         }
-        // Opening the link checks the source, whose users must not be copied before that.
-        let link = Link::open(source.clone(), destination.clone(), &prefixes).await?;
-        if let Some(text) = prefix::find_empty(&source, &prefixes).await? {
-            print_note(&format!("Warning: {text}"));
-        }
-        tokio::select! {
-            failed = Box::pin(replicate(link)) => failed,
-            never = Box::pin(users::follow(&source, &destination)) => match never {},
-        }
-    }
-}
-
-/// Copies the source's keys, leases and compactions until an error occurs.
-async fn replicate(mut link: Link) -> Result<(), Failure> {
-    let mut progress = Progress::new();
-    loop {
-        link.step().await?;
-        link.maintain().await?;
-        progress.report(link.lag());
-        link.pace().await;
+        execute(command, global, &destination, skipped, &Terminal::asking()).await
     }
 }
 
 impl Move {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
-        let to = self.to.global(global)?;
-        let source = global.client()?;
-        let destination = to.client()?;
-        let prefixes = self.keys.prefixes();
-        self.fill.choose_scratch_directory();
-        if !self.resume && !self.abandon && !self.remove_copy {
-            interrupted_move::check_source_is_open(&source, &destination).await?;
-            if let Some(fill) = self.fill.find(&to, &prefixes).await? {
-                if !self.allow_empty
-                    && let Some(text) = prefix::find_empty(&source, &prefixes).await?
-                {
-                    return Err(Failure::new(Exit::Error, format!("{text}, or add --allow-empty")));
-                }
-                Box::pin(fill.copy_cluster(&source)).await?;
-            }
-        }
-        if !prefixes.is_empty() {
-            let switch = PrefixSwitch {
-                source,
-                destination,
-                destination_options: to,
-                prefixes,
-                asks: !self.yes,
-            };
-            return if self.resume {
-                Box::pin(switch.resume(self.max_pause)).await
-            } else if self.abandon {
-                Box::pin(switch.abandon(self.force, self.bump)).await
-            } else if self.remove_copy {
-                Box::pin(switch.remove_copy(self.force, self.allow_empty)).await
-            } else {
-                Box::pin(switch.run(self.max_pause, self.allow_empty)).await
-            };
-        }
-        if self.resume {
-            Box::pin(interrupted_move::resume(source, destination)).await
+        let intent = if self.resume {
+            Intent::Resume
         } else if self.abandon {
-            Box::pin(interrupted_move::abandon(source, destination)).await
+            Intent::Abandon
+        } else if self.remove_copy {
+            Intent::RemoveCopy
         } else {
-            Box::pin(switchover::run(source, destination, self.max_pause)).await
-        }
+            Intent::Move
+        };
+        let (command, destination, skipped) = self.shared.prepare(intent, global)?;
+        let command = Command {
+            pause_max: self.max_pause,
+            lease_grace: self.lease_grace,
+            is_forced: self.force,
+            allows_empty: self.allow_empty,
+            is_dry_run: self.dry_run,
+            ..command
+        };
+        let terminal = if self.yes {
+            Terminal::agreeing()
+        } else {
+            Terminal::asking()
+        };
+        execute(command, global, &destination, skipped, &terminal).await
     }
+}
+
+impl SharedArgs {
+    /// Returns the command with these flags, the destination, and the skipped checks. Chooses the scratch directory.
+    fn prepare(self, intent: Intent, source: &Global) -> Result<(Command, Global, Skipped), Failure> {
+        let destination = source.for_destination(&self.destination, self.credentials)?;
+        if let Some(directory) = &self.scratch_dir {
+            tempfile::env::override_temp_dir(directory).expect("a command chooses its directory once");
+        }
+        let endpoints = |global: &Global| Ok::<_, Failure>(global.client()?.endpoints().map(str::to_owned).collect());
+        let command = Command {
+            intent,
+            prefixes: self.keys.prefixes(),
+            source_endpoints: endpoints(source)?,
+            destination_endpoints: endpoints(&destination)?,
+            pause_max: Duration::ZERO,
+            lease_grace: Duration::ZERO,
+            revision_bump: self.bump_revision,
+            is_forced: false,
+            allows_empty: false,
+            refills: self.refill,
+            is_dry_run: false,
+            nonce: transfer::random(),
+        };
+        Ok((command, destination, self.skipped.into()))
+    }
+}
+
+async fn execute(
+    command: Command,
+    source: &Global,
+    destination: &Global,
+    skipped: Skipped,
+    operator: &Terminal,
+) -> Result<(), Failure> {
+    let job = Job {
+        command,
+        source,
+        destination,
+        operator,
+        skipped,
+    };
+    let suggestions = Suggestions::new(&job.command, destination);
+    match Box::pin(run(&job)).await {
+        Ok(report) => outcome::print(&report, &suggestions),
+        Err(stopped) => Err(outcome::explain(stopped, &suggestions)),
+    }
+}
+
+/// Fills the destination from the archive at `location` if necessary, and follows that until an error occurs.
+async fn follow_archive(
+    location: &Location,
+    command: &Command,
+    destination: &Global,
+    skipped: &Skipped,
+) -> Result<(), Failure> {
+    let prefixes: &Prefixes = &command.prefixes;
+    let from = location.from.clone().unwrap_or_default();
+    // `follow --end` reads the archive again, perhaps in another directory.
+    let recorded = if from.contains(":/") {
+        from
+    } else {
+        absolute(from)?.to_string_lossy().into_owned()
+    };
+    let revision = async || {
+        let newest = with_archive(location, None, |reader| {
+            reader.warn_if_succeeded()?;
+            reader.resolve(Until::End)
+        });
+        Ok(newest.await?.revision)
+    };
+    let read = async || {
+        let state = with_archive(location, None, |reader| {
+            reader.state_at(&reader.resolve(Until::End)?, Some(&tempfile::env::temp_dir()))
+        });
+        Ok(state.await?.into())
+    };
+    let follow = async {
+        let options = (prefixes, command.refills, skipped);
+        archived::fill(destination, options, recorded, revision, read).await?;
+        archived::follow(location.timeline().await?, destination, prefixes, timestamp::format).await
+    };
+    let Err(failure) = Box::pin(follow).await;
+    Err(outcome::explain(
+        failure.into(),
+        &Suggestions::new(command, destination),
+    ))
+}
+
+fn lease_grace(text: &str) -> Result<Duration, String> {
+    let grace = duration(text)?;
+    if grace > LEASE_GRACE_MAX {
+        return Err("the maximum is 1h".to_owned());
+    }
+    Ok(grace)
 }

@@ -5,12 +5,12 @@ use dipper_client::{Client, etcdserverpb::RangeRequest, mvccpb::KeyValue, restor
 use display::{bytes, escape};
 use kv::{RocksEngine, View, auth::KeyRanges};
 use proto::{Prefixes, node::PrefixMoves};
+use transfer::{restore::is_cleared, retry};
 
 use super::backup::Backup;
 use crate::{
     failure::Failure,
     output::{counted, print_note, progress::keys_bar, timestamp},
-    support::{filling::is_cleared, retry::retry},
 };
 
 const PAGE_KEYS: i64 = 10_000;

@@ -1,27 +1,24 @@
-//! `restore`: replaces the keys and leases of a running cluster with those of a backup.
-//!
-//! ```text
-//!   read the backup --> check, plan --> confirmation --> close --> way back --> clear --> load --> open
-//!   |------------- changes nothing ------------------|   |-- can be abandoned --|  |-- must be finished --|
-//! ```
+//! `restore`: reads a backup, shows what it would replace, and secures the way back. `transfer::restore` takes the steps.
 
 mod backup;
-pub mod checks;
 mod losses;
 mod users;
 mod way_back;
 
-use std::{env, path::PathBuf, time::Instant};
+use std::{env, path::PathBuf};
 
 use clap::Args;
 use dipper_client::{
     Client,
-    restore::{Phase, RestoreClose, RestoreStatusRequest, RestoreStatusResponse},
+    restore::{RestoreClose, RestoreStatusResponse},
 };
-use host::snapshots::Import;
-use kv::backup::Loads;
-use proto::node::EnableAuth;
-use tokio::task::spawn_blocking;
+use transfer::{
+    checks::{
+        Check, Skipped,
+        destination::{self, Demand},
+    },
+    restore::{self, Aftermath, Filling, REOPENS_AFTER, Replacement},
+};
 
 use self::{
     backup::{Backup, Selection},
@@ -29,16 +26,10 @@ use self::{
     way_back::WayBack,
 };
 use crate::{
-    args::global::Global,
+    args::{global::Global, skipped::SkipArgs},
     failure::{Exit, Failure},
     output::{counted, print_line, print_note, shell},
-    support::{
-        confirmation::confirm,
-        filling::{self, Filling, REOPENS_AFTER},
-        interrupts::Interrupts,
-        retry::retry,
-        revisions,
-    },
+    support::{confirmation::confirm, interrupts::Interrupts, revisions},
 };
 
 const UNCHANGED: &str = "nothing was changed";
@@ -59,6 +50,8 @@ pub struct Restore {
     /// Directory for the snapshot of the replaced state [default: none if --from has that state, else the current one]
     #[arg(long, value_name = "DIR")]
     undo_dir: Option<PathBuf>,
+    #[command(flatten)]
+    skipped: SkipArgs,
     /// Check the backup and the cluster, and show what would be lost, but change nothing
     #[arg(long)]
     dry_run: bool,
@@ -98,11 +91,13 @@ impl Restore {
     /// Reads the backup, checks that the cluster can take it, and prints the consequences.
     async fn plan(&self, client: &Client, global: &Global) -> Result<Plan, Failure> {
         self.selection.check()?;
-        checks::one_cluster(global).await?;
-        let status = filling::status(client).await?;
-        checks::is_replaceable(client, &status).await?;
+        destination::one_cluster(global).await?;
+        let status = restore::status(client).await?;
+        restore::check_replaceable(client, &status).await?;
         let location = &self.selection.location;
-        let way_back = WayBack::prepare(global, &status, self.undo_dir.clone(), location, self.users).await?;
+        let skipped = Skipped::from(self.skipped.clone());
+        let archivers = way_back::archivers(global, &skipped).await?;
+        let way_back = WayBack::prepare(archivers, &status, self.undo_dir.clone(), location, self.users)?;
         let is_auth_enabled = client.auth_status().await?.enabled;
         let needs_auth = !is_auth_enabled && !self.allow_auth_disabled;
         let cluster_id = status.header.unwrap_or_default().cluster_id;
@@ -112,10 +107,15 @@ impl Restore {
         if self.allow_auth_disabled {
             backup.arguments += " --allow-auth-disabled";
         }
+        for check in &skipped.0 {
+            backup.arguments += " --skip-check ";
+            backup.arguments += check.name();
+        }
         let view = backup.state.view();
         // Reading the backup may have taken minutes.
-        let status = filling::status(client).await?;
-        checks::has_space(global, &status, view.live_bytes()).await?;
+        let status = restore::status(client).await?;
+        let demand = Demand::replacing(&status, view.live_bytes(), view.leases_total() as u64);
+        destination::has_capacity(global, demand, &skipped).await?;
         let users = UserPlan::new(client, &status, view.auth(), self.users).await?;
         if needs_auth && view.auth().is_enabled() && !users.enables_auth {
             return Err(Failure::new(
@@ -124,7 +124,10 @@ impl Restore {
                  restored data. Add --users backup to take the backup's users and enable it, or --allow-auth-disabled",
             ));
         }
-        let archived = checks::archived_revision(global).await;
+        let archived = match destination::archived_revision(global).await {
+            Err(_) if self.bump_above.is_some() || skipped.0.contains(&Check::Archive) => 0,
+            archived => archived?,
+        };
         losses::print(client, &status, &backup).await?;
         print_note(&users.describe());
         print_note(&way_back.describe());
@@ -158,7 +161,7 @@ impl Plan {
             () = interrupts.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),
         };
         let Err(failure) = result else { return Ok(()) };
-        let state = state_after_failure(&filling, client, &command(&self.backup.arguments)).await;
+        let state = describe(restore::stop(&filling).await, &command(&self.backup.arguments));
         Err(Failure::new(failure.exit, format!("{}. {state}", failure.message)))
     }
 
@@ -169,75 +172,50 @@ impl Plan {
         global: &Global,
         command: &dyn Fn(&str) -> String,
     ) -> Result<(), Failure> {
-        let closed_at = Instant::now();
-        filling.close().await?;
-        let revision = filling.closed.header.unwrap_or_default().revision;
-        print_note(&format!("Closed the cluster to writes at revision {revision}"));
-        let secure = Box::pin(self.way_back.secure(filling, client, global));
-        let prepare = async { tokio::try_join!(secure, Box::pin(self.loads(client))) };
-        let (way_back, loads) = filling.keep_closed(prepare).await?;
+        let replacement = Replacement {
+            backup: self.backup.state.view(),
+            seen_revision: self.seen_revision,
+            users: &self.users.changes,
+            enables_auth: self.users.enables_auth,
+        };
+        let secure = async |filling: &Filling| Ok(self.way_back.secure(filling, client, global).await?);
         // Printed first, because the process may be killed without a chance to print it.
-        print_note(&format!(
-            "Replacing the keys. If this is interrupted, the cluster stays closed until you run:\n  {}",
-            command(&self.backup.arguments)
-        ));
-        if !way_back.is_empty() {
-            print_note(&format!("To go back, run:\n  {}", command(&way_back)));
-        }
-        let cleared_at = Instant::now();
-        let revision = Import::above(self.seen_revision).bumped(revision);
-        filling.clear(revision, &way_back).await?;
-        let ended_leases = counted(loads.ended_leases() as u64, "lease");
-        let mut open = filling.load(loads, self.backup.state.view().keys_total()).await?;
-        filling.set_users(&self.users.changes).await?;
-        open.enable_auth = self.users.enables_auth.then(EnableAuth::default);
-        let keys = counted(open.keys as u64, "key");
-        filling.open(open).await?;
-        revisions::warn_if_long(revision);
-        let [writes, reads] = [closed_at, cleared_at].map(|since| display::seconds(since.elapsed().as_secs_f64()));
+        let announce = |way_back: &str| {
+            print_note(&format!(
+                "Replacing the keys. If this is interrupted, the cluster stays closed until you run:\n  {}",
+                command(&self.backup.arguments)
+            ));
+            if !way_back.is_empty() {
+                print_note(&format!("To go back, run:\n  {}", command(way_back)));
+            }
+        };
+        let restored = Box::pin(restore::replace(filling, replacement, secure, announce)).await?;
+        revisions::warn_if_long(restored.revision);
         print_line(&format!(
-            "restored {keys} at revision {revision}, and ended {ended_leases}; writes paused for {writes}, \
-             and reads for {reads}"
+            "restored {} at revision {}, and ended {}; writes paused for {}, and reads for {}",
+            counted(restored.keys, "key"),
+            restored.revision,
+            counted(restored.ended_leases, "lease"),
+            display::seconds(restored.write_pause.as_secs_f64()),
+            display::seconds(restored.read_pause.as_secs_f64())
         ))
-    }
-
-    /// Compares the closed cluster's leases with the backup's.
-    async fn loads(&self, client: &Client) -> Result<Loads<kv::RocksEngine>, Failure> {
-        let running = filling::lease_digests(client).await?;
-        // A move may have finished since the plan was made.
-        let status = retry(client, async |client| {
-            client.restore_status(RestoreStatusRequest::default()).await
-        });
-        let moves = status.await?.moves.unwrap_or_default();
-        let backup = self.backup.state.view();
-        let loads = spawn_blocking(move || Loads::new(backup, &running, &moves, filling::random()));
-        Ok(loads.await.expect("reading the scratch store does not panic"))
     }
 }
 
-/// Reopens the cluster if that is still possible, and returns a sentence on its state. `repeat` is this command.
-async fn state_after_failure(filling: &Filling, client: &Client, repeat: &str) -> String {
-    if filling.abandon().await.is_ok() {
-        return format!("The cluster is open, and {UNCHANGED}");
-    }
-    let Ok(status) = filling::status(client).await else {
-        return format!(
+/// Returns a sentence on the cluster's state after a failure. `repeat` is this command.
+fn describe(aftermath: Aftermath, repeat: &str) -> String {
+    match aftermath {
+        Aftermath::Reopened => format!("The cluster is open, and {UNCHANGED}"),
+        Aftermath::Unchanged => "Nothing was changed".to_owned(),
+        Aftermath::Cleared => {
+            format!("The cluster stays closed until a restore finishes. To repeat this one, run:\n  {repeat}")
+        }
+        Aftermath::Finished => "The restore has finished nevertheless, and the cluster is open".to_owned(),
+        Aftermath::Superseded(source) => format!("The latest restore is that of {source}; see `dipperctl doctor`"),
+        Aftermath::Unknown => format!(
             "The cluster's state is unknown. If no key was deleted yet, it reopens after {} s. Otherwise `dipperctl \
              doctor` reports that it is closed, and this finishes the restore:\n  {repeat}",
             REOPENS_AFTER.as_secs()
-        );
-    };
-    let restore = status.restore.unwrap_or_default();
-    let is_own = restore.id == filling.id();
-    match restore.phase() {
-        Phase::Clearing | Phase::Loading if is_own || restore.id == filling.previous_id() => {
-            format!("The cluster stays closed until a restore finishes. To repeat this one, run:\n  {repeat}")
-        }
-        Phase::Finished if is_own => "The restore has finished nevertheless, and the cluster is open".to_owned(),
-        _ if restore.id == filling.previous_id() => "Nothing was changed".to_owned(),
-        _ => format!(
-            "The latest restore is that of {}; see `dipperctl doctor`",
-            restore.source
         ),
     }
 }

@@ -11,8 +11,9 @@ use dipper_client::{
     restore::{RestoreStatusResponse, RestoreUsers},
 };
 use kv::{Auth, auth::ROOT};
+use transfer::restore::is_cleared;
 
-use crate::{failure::Failure, output::counted, support::filling::is_cleared};
+use crate::{failure::Failure, output::counted};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Users {

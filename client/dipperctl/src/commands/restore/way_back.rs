@@ -23,6 +23,10 @@ use tokio::{
     task::spawn_blocking,
     time::{sleep, timeout},
 };
+use transfer::{
+    checks::{Check, Skipped},
+    restore::{Filling, is_cleared},
+};
 
 use super::{
     backup::{archive_arguments, quoted_path},
@@ -35,7 +39,6 @@ use crate::{
     output::{print_note, timestamp},
     support::{
         archive::{Location, runtime},
-        filling::{Filling, is_cleared},
         member_clients::member_clients,
         past::{Live, with_archive},
     },
@@ -68,8 +71,8 @@ pub enum WayBack {
 
 impl WayBack {
     /// Chooses the place for the cluster's state, and fails if it cannot be saved there.
-    pub async fn prepare(
-        global: &Global,
+    pub fn prepare(
+        archivers: Vec<Client>,
         status: &RestoreStatusResponse,
         directory: Option<PathBuf>,
         location: &Location,
@@ -78,7 +81,6 @@ impl WayBack {
         if let Some(unfinished) = status.restore.as_ref().filter(|_| is_cleared(status)) {
             return Ok(Self::Recorded(unfinished.way_back.clone()));
         }
-        let archivers = archivers(global).await?;
         let is_default_directory = directory.is_none();
         let time = timestamp::format(unix_ms() as u64).replace([':', '-'], "");
         let path = directory.unwrap_or_default().join(format!("before-restore-{time}.db"));
@@ -185,13 +187,19 @@ async fn metrics(client: &Client) -> Metrics {
 }
 
 /// Returns a client of each member whose archive keeps up. A follower's report lags the leader's by seconds.
-async fn archivers(global: &Global) -> Result<Vec<Client>, Failure> {
+pub async fn archivers(global: &Global, skipped: &Skipped) -> Result<Vec<Client>, Failure> {
     let members = member_clients(global).await?;
-    let ages = members.into_iter().map(async |member| {
+    let pages = members.into_iter().map(async |member| {
         let client = member.client?;
-        Some((metrics(&client).await.get("dipper_archive_age_seconds")?, client))
+        Some((Metrics::parse(&client.page("/metrics").await.ok()?), client))
     });
-    let mut ages: Vec<(f64, Client)> = join_all(ages).await.into_iter().flatten().collect();
+    let pages: Vec<(Metrics, Client)> = join_all(pages).await.into_iter().flatten().collect();
+    if pages.is_empty() && !skipped.0.contains(&Check::Archive) {
+        let text = "no member has served /metrics, so this command cannot wait for the archive to get the last changes";
+        return Err(Check::Archive.refusal(text).into());
+    }
+    let age = |(metrics, client): (Metrics, Client)| Some((metrics.get("dipper_archive_age_seconds")?, client));
+    let mut ages: Vec<(f64, Client)> = pages.into_iter().filter_map(age).collect();
     if !ages.is_empty() && ages.iter().all(|(age, _)| *age >= ARCHIVE_FAILING_AFTER.as_secs_f64()) {
         print_note(ARCHIVE_GAP);
         ages.clear();

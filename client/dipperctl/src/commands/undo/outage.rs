@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use dipper_client::{Client, Error};
-
-use crate::support::retry::retry;
+use transfer::retry;
 
 /// Time for which a request is retried. It covers an election or the restart of a member.
 const OUTAGE_MAX: Duration = Duration::from_mins(1);

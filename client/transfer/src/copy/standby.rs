@@ -1,0 +1,106 @@
+//! The steps of a destination that replays the source's revisions: a standby, or an etcd.
+
+use std::{convert::Infallible, time::Duration};
+
+use dipper_client::Client;
+use proto::Prefixes;
+
+use super::{
+    compare::KeyComparison,
+    link::Link,
+    rounds::Rounds,
+    users::{self, Baseline},
+};
+use crate::{
+    checks::alarms,
+    failure::Failure,
+    report::{self, Progress},
+};
+
+/// A link whose destination had the source's keys and users.
+pub struct Standby {
+    link: Link,
+    users: Baseline,
+}
+
+/// Copies the source's keys, leases, compactions and users until an error occurs.
+pub async fn follow(source: &Client, destination: &Client, prefixes: &Prefixes) -> Result<Infallible, Failure> {
+    // Opening the link checks the source, whose users must not be copied before that.
+    let mut link = Link::open(source.clone(), destination.clone(), prefixes).await?;
+    let replicate = async {
+        let mut progress = Progress::new();
+        loop {
+            link.step().await?;
+            link.maintain().await?;
+            progress.report(link.lag());
+            link.pace().await;
+        }
+    };
+    tokio::select! {
+        failed = Box::pin(replicate) => failed,
+        never = Box::pin(users::follow(source, destination)) => Ok(never),
+    }
+}
+
+impl Standby {
+    /// Does all the work that is possible while the source accepts writes. `check` runs after the comparison of all keys.
+    pub async fn prepare(
+        mut link: Link,
+        pause_max: Duration,
+        check: impl Future<Output = Result<(), Failure>>,
+    ) -> Result<Self, Failure> {
+        let mut progress = Progress::new();
+        let mut keys = KeyComparison::new(&link.target.prefixes);
+        let compared = |keys: &KeyComparison| format!("{} keys compared", keys.compared);
+        // This reports users that cannot be copied before the long comparison.
+        users::synchronize(&link.source, &link.target.client).await?;
+        while !keys.is_done() {
+            link.catch_up(&compared(&keys), &mut progress).await?;
+            keys.compare_page(&link.source, &link.target).await?;
+        }
+        let users = users::synchronize(&link.source, &link.target.client).await?;
+        link.refresh_leases().await?;
+        link.sync_leases().await?;
+        alarms::check_destination(&link.target.client).await?;
+        check.await?;
+        let mut status = compared(&keys);
+        let mut rounds = Rounds::before_pause(pause_max);
+        loop {
+            let round = link.catch_up(&status, &mut progress).await?;
+            if rounds.is_last(round) {
+                break;
+            }
+            if let Some(pause) = rounds.excessive_pause() {
+                status = format!(
+                    "waiting to switch: catching up took {} ms, so writes could pause for {pause:.1?}, which exceeds \
+                     --max-pause ({pause_max:?}). If this persists, reduce the source's writes, run move nearer to \
+                     both clusters, or raise --max-pause",
+                    round.as_millis()
+                );
+            }
+        }
+        report::result(&format!("{} keys are the same in both clusters", keys.compared));
+        Ok(Self { link, users })
+    }
+
+    /// Continues with a closed source, whose keys an earlier command has compared.
+    pub async fn resume(source: &Client, destination: &Client, prefixes: &Prefixes) -> Result<Self, Failure> {
+        Ok(Self {
+            link: Link::resume(source.clone(), destination.clone(), prefixes).await?,
+            users: users::synchronize(source, destination).await?,
+        })
+    }
+
+    /// Replays the changes up to the source's `last` revision, and checks the users and the alarms.
+    pub async fn copy_rest(&mut self, last: i64) -> Result<(), Failure> {
+        while self.link.target.revision() < last {
+            self.link.step().await?;
+        }
+        self.link.sync_leases().await?;
+        tokio::try_join!(
+            self.users.check_unchanged(&self.link.source),
+            alarms::check_destination(&self.link.target.client)
+        )?;
+        Ok(())
+    }
+}
