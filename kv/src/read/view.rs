@@ -270,7 +270,10 @@ impl<E: Engine> View<E> {
                 alarms.any(|id| id == departure.move_id).then_some(self.revision())
             } else {
                 let mut moves = self.moved.table().moves.iter();
-                let moved = moves.find(|moved| moved.id == departure.move_id && moved.prefixes == departure.prefixes);
+                let moved = moves.find(|moved| {
+                    (moved.id, moved.destination_id) == (departure.move_id, departure.other_id)
+                        && moved.prefixes == departure.prefixes
+                });
                 moved.map(|moved| moved.revision)
             };
             departure.revision = closed_at.unwrap_or(0);

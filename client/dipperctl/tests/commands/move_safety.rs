@@ -171,6 +171,9 @@ async fn dry_run_and_wrong_clusters_change_nothing() {
     ];
     let declined = Command::new("sh").args(on_terminal).output().unwrap();
     assert_contains(&all_text(&declined), "canceled: no key was moved");
+    let mistyped = Cluster::prepare_dipper(1, &[]).endpoints();
+    let output = refusal(&["--endpoints", &source.url, "move", "--dry-run", &mistyped]);
+    assert_contains(&output, "That is the destination");
     assert_contains(&refusal(&moving(&empty, "", &source)), "look swapped");
     assert_contains(&refusal(&moving(&standby, "", &source)), "look swapped");
     // The standby's own source would go on accepting writes.

@@ -84,7 +84,9 @@ pub fn mismatch(source: Option<&KeyValue>, destination: Option<&KeyValue>) -> Fa
         )
     };
     let [source, destination] = [source, destination].map(|kv| kv.map_or_else(|| "no key".to_owned(), describe));
-    Failure::diverged(&format!(
-        "the clusters differ: the source has {source} where the destination has {destination}"
-    ))
+    Failure::diverged(&if source == destination {
+        format!("the clusters differ: both have {source}, but with another value, lease or version")
+    } else {
+        format!("the clusters differ: the source has {source} where the destination has {destination}")
+    })
 }

@@ -10,6 +10,7 @@ use dipper_client::{
     etcdserverpb::{LeaseGrantRequest, LeaseTimeToLiveRequest},
     follow::{ArchivedEvent, ChangedLease},
 };
+use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::{
     limits::{self, is_too_large},
@@ -17,6 +18,9 @@ use super::{
     transaction::Transaction,
 };
 use crate::{failure::Failure, requests::revision_of, retry::retry};
+
+/// Maximum number of concurrent renewals, each of which is a stream.
+const RENEWALS_IN_FLIGHT: usize = 256;
 
 pub struct Etcd {
     client: Client,
@@ -48,6 +52,16 @@ impl Etcd {
             }
         }
         Ok(())
+    }
+
+    /// Restarts every TTL, which the source may have done since the last renewal here.
+    pub async fn renew_all(&self) -> Result<(), Error> {
+        let renew = async |id: &i64| {
+            let renewed = retry(&self.client, async |client| client.lease_keep_alive_once(*id).await).await;
+            ignore_error(&ServerError::LeaseNotFound, renewed)
+        };
+        let renewals = stream::iter(self.leases.keys()).map(renew);
+        renewals.buffer_unordered(RENEWALS_IN_FLIGHT).try_collect().await
     }
 
     async fn revoke(&mut self, id: i64) -> Result<(), Error> {

@@ -255,7 +255,7 @@ fn unless_compacted(error: Error, revision: i64) -> Failure {
 
 fn compacted(revision: i64) -> Failure {
     Failure::diverged(&format!(
-        "the source has compacted its history past the destination's revision {revision}"
+        "the source has compacted its history, or raised its revision, past the destination's revision {revision}"
     ))
 }
 

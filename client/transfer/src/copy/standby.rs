@@ -99,7 +99,8 @@ impl Standby {
         self.link.sync_leases().await?;
         tokio::try_join!(
             self.users.check_unchanged(&self.link.source),
-            alarms::check_destination(&self.link.target.client)
+            alarms::check_destination(&self.link.target.client),
+            self.link.target.restart_leases()
         )?;
         Ok(())
     }

@@ -104,6 +104,14 @@ impl Target {
         Ok(())
     }
 
+    /// Restarts the TTLs of an etcd, as a standby does when it opens.
+    pub async fn restart_leases(&self) -> Result<(), Failure> {
+        if let Kind::Etcd(etcd) = &self.kind {
+            etcd.renew_all().await?;
+        }
+        Ok(())
+    }
+
     /// Replays complete revisions. Their leases must already exist at the destination.
     pub async fn replay(&mut self, events: &[ArchivedEvent]) -> Result<(), Failure> {
         let events = &events[events.partition_point(|event| event.revision <= self.revision)..];

@@ -113,7 +113,7 @@ fn whole(command: &Command, stage: &Stage, source: &Cluster, probe: &Probe) -> R
         }
         Some(destination) => match source.state_of_move(probe) {
             Refusal::Behind { .. } | Refusal::CaughtUp(_) => return Ok(fence().then(Stage::Fenced(all))),
-            Refusal::ClosedForEtcd(_) | Refusal::DestinationLostKeys if command.is_forced => {
+            Refusal::ClosedForEtcd { .. } | Refusal::DestinationLostKeys if command.is_forced => {
                 destination.is_etcd() && destination.revision == source.revision
             }
             state => return Err(state),
@@ -162,18 +162,17 @@ pub(super) fn give_up(
         let arrival = destination.arrival_from(source, &command.prefixes);
         let is_waiting = destination.id == moved.destination_id
             && (is_waiting_standby(destination, moved)
-                || arrival.is_some_and(|arrival| is_complete_copy(arrival, moved)));
+                || arrival.is_some_and(|arrival| is_complete_copy(arrival, moved, source)));
         match arrival {
             _ if is_waiting && is_confirmed => return Err(Refusal::Confirmed(Box::new(moved.clone()))),
             // A request to open the destination may still arrive. It fails once the copy is gone.
-            Some(arrival) if is_waiting => return Ok(remove(arrival).then(Stage::Fenced(vec![moved.id]))),
+            Some(arrival) if !is_confirmed => return Ok(remove(arrival).then(Stage::Fenced(vec![moved.id]))),
             None if is_waiting && !matches!(stage, Stage::Fenced(_)) => {
                 return Ok(fence().then(Stage::Fenced(vec![moved.id])));
             }
             None if is_waiting => return Ok(abandon),
             None if may_serve(destination, moved, source)? => return Err(Refusal::DestinationServes),
-            Some(_) if !is_confirmed => return Ok(abandon),
-            // A backup has brought back an incomplete copy, which keeps the destination from being restored again.
+            // A backup has brought back a copy that cannot be opened, which keeps the destination from being restored again.
             Some(arrival) if command.is_forced => return Ok(remove(arrival)),
             Some(_) => return Err(Refusal::DestinationLostKeys),
             None if matches!(stage, Stage::Fenced(_)) => return Ok(abandon),
@@ -207,9 +206,19 @@ pub(super) fn is_waiting_standby(destination: &Cluster, moved: &PrefixMove) -> b
         && (lowest..=moved.revision).contains(&destination.revision)
 }
 
-/// Returns whether `arrival` has all the keys that `moved` has closed.
-pub(super) fn is_complete_copy(arrival: &PrefixMove, moved: &PrefixMove) -> bool {
-    arrival.completed_by() == Some(moved.id) && arrival.removed_to.is_empty()
+/// Returns whether `arrival` has all the keys that `source` has closed with `moved`.
+pub(super) fn is_complete_copy(arrival: &PrefixMove, moved: &PrefixMove, source: &Cluster) -> bool {
+    let attempt = arrival.arrival.as_ref().map(|arrival| arrival.attempt);
+    let prefixes = Prefixes::from(&moved.prefixes[..]);
+    // A source that was founded again reuses the IDs of its moves.
+    let is_announced = match source
+        .departures(&prefixes)
+        .find(|departure| departure.move_id == moved.id)
+    {
+        Some(departure) => Some(departure.attempt) == attempt,
+        None => !source.was_restored() || moved.source_id == source.id,
+    };
+    is_announced && arrival.completed_by() == Some(moved.id) && arrival.removed_to.is_empty()
 }
 
 /// Returns whether `destination` serves the keys of `moved`, or some that a backup has brought back. Fails if it may do
@@ -267,11 +276,10 @@ fn remove_orphan(command: &Command, arrival: &PrefixMove, other: &Probe) -> Resu
 }
 
 /// Returns whether the command names all `recorded` endpoints. A mistyped endpoint is silent too.
-fn is_named(command: &Command, recorded: &str) -> bool {
-    let given = &command.destination_endpoints;
-    recorded
-        .split(',')
-        .all(|endpoint| given.iter().any(|own| own == endpoint))
+pub(super) fn is_named(command: &Command, recorded: &str) -> bool {
+    let address = |url: &str| url.rsplit("://").next().unwrap_or(url).trim_end_matches('/').to_owned();
+    let given: Vec<String> = command.destination_endpoints.iter().map(|url| address(url)).collect();
+    recorded.split(',').all(|url| given.contains(&address(url)))
 }
 
 fn fence() -> Decision {

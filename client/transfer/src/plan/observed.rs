@@ -114,6 +114,11 @@ impl Cluster {
         self.restore.as_ref()?.standby.as_ref()
     }
 
+    /// Returns whether a restore has begun since it was founded or filled.
+    pub(super) fn was_restored(&self) -> bool {
+        self.restore.is_some() && self.filled_from().is_none()
+    }
+
     /// Returns whether its latest fill may have come from `source`. A fill from an archive names no source.
     pub(super) fn may_be_copy_of(&self, source: &Self) -> bool {
         self.filled_from()
@@ -193,7 +198,6 @@ impl Cluster {
 
     /// Recognizes a move from before cluster version 11 by the fill or the arrival, unless the cluster was ever restored.
     fn shows_move_without_receipt(&self, moved: &PrefixMove, source: &Self) -> bool {
-        let was_restored = self.restore.is_some() && self.filled_from().is_none();
         let has_arrived = |prefix: &Bytes| {
             let mut arrived = self.moves.arrived.iter();
             arrived.any(|arrived| arrived.prefix == prefix && arrived.revision > moved.revision)
@@ -204,7 +208,7 @@ impl Cluster {
         let is_older = !self.keeps_transfers()
             || (source.departures(&Prefixes::from(&moved.prefixes[..]))).all(|departure| departure.move_id != moved.id);
         is_older
-            && !was_restored
+            && !self.was_restored()
             && self.custody == Custody::Open
             && self.empty_prefixes != moved.prefixes
             && (was_filled || moved.prefixes.iter().all(has_arrived))

@@ -57,8 +57,11 @@ pub enum Refusal {
     CaughtUp(i64),
     /// A move of all keys has finished at this revision.
     Finished(i64),
-    /// The source is closed at this revision, and the destination is an etcd.
-    ClosedForEtcd(i64),
+    /// The source is closed, and the destination is an etcd.
+    ClosedForEtcd {
+        last: i64,
+        reached: i64,
+    },
     /// The source is closed for another cluster, whose endpoints it may have recorded.
     OtherDestination(Option<String>),
     /// The source is closed, and the destination is open without having received these keys.
@@ -126,7 +129,7 @@ impl Refusal {
                 Some(Remedy::Resume)
             }
             Self::Behind { .. } => Some(Remedy::Abandon),
-            Self::ClosedForEtcd(_) | Self::DestinationLostKeys | Self::OnlyCopy => Some(Remedy::ForceAbandon),
+            Self::ClosedForEtcd { .. } | Self::DestinationLostKeys | Self::OnlyCopy => Some(Remedy::ForceAbandon),
             Self::NoReceipt(_) => Some(Remedy::ForceRemoval),
             _ => None,
         }
@@ -177,7 +180,7 @@ impl Cluster {
             Custody::Moved => Refusal::MovedOn(destination.moved_to()),
             _ if destination.has_received_all_of(self) => Refusal::Finished(last),
             _ if self.is_closed_for_other_than(destination.id) => Refusal::OtherDestination(self.moved_to()),
-            _ if destination.is_etcd() => Refusal::ClosedForEtcd(last),
+            _ if destination.is_etcd() => Refusal::ClosedForEtcd { last, reached },
             Custody::Standby if reached == last && is_own_standby => Refusal::CaughtUp(last),
             Custody::Standby if reached <= last => Refusal::Behind { last, reached },
             Custody::Standby | Custody::Filling => Refusal::DestinationLostKeys,

@@ -55,7 +55,9 @@ pub(super) fn prefixes(
     probe: &Probe,
 ) -> Result<Decision, Refusal> {
     let destination = probe.up(Side::Destination)?;
-    if destination.id != moved.destination_id {
+    // `snapshot restore` gives the destination a new ID.
+    let is_successor = abandon::is_named(command, &moved.destination) && destination.serves(&command.prefixes);
+    if destination.id != moved.destination_id && !is_successor {
         return Err(Refusal::OtherDestination(Some(moved.destination.clone())));
     }
     if source.custody.is_standby() {
@@ -63,7 +65,7 @@ pub(super) fn prefixes(
     }
     let mut hold = Hold::new(Route::Standby, moved.clone(), source, destination);
     if let Some(arrival) = destination.arrival_from(source, &command.prefixes) {
-        if !abandon::is_complete_copy(arrival, moved) {
+        if !abandon::is_complete_copy(arrival, moved, source) {
             return abandon::give_up(command, &Stage::Start, moved, source, probe).map(|step| step.then(Stage::Start));
         }
         hold.route = Route::Arrival;

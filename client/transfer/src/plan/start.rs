@@ -43,6 +43,9 @@ pub(super) fn decide(command: &Command, stage: &Stage, source: &Probe, probe: &P
             _ => Err(Refusal::Confirmed(Box::new(moved.clone()))),
         };
     }
+    if command.is_dry_run {
+        probe.up(Side::Destination)?;
+    }
     let Some(destination) = probe.awaited(Side::Destination)? else {
         return Ok(Decision::wait(Side::Destination));
     };
@@ -275,6 +278,7 @@ fn announce(command: &Command, hold: &Hold, source: &Cluster, destination: &Clus
         move_id: hold.moved.id,
         other_id: destination.id,
         other_endpoints: hold.moved.destination.clone(),
+        attempt: hold.arrival.as_ref().map_or(0, |_| command.nonce),
         ..Transfer::default()
     };
     let request = Request::Move(move_step::Step::Announce(departure));

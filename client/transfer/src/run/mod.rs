@@ -116,6 +116,10 @@ struct Pause {
 }
 
 impl Pause {
+    fn length(self) -> Duration {
+        self.length.unwrap_or_else(|| self.began.elapsed().unwrap_or_default())
+    }
+
     fn is_overdue(self) -> bool {
         let limit = self.max.saturating_add(OVERDUE_AFTER);
         !self.began.elapsed().is_ok_and(|elapsed| elapsed <= limit)
@@ -142,7 +146,7 @@ impl<S: Site, O: Operator> Runner<'_, S, O> {
             }),
             (outcome, _) => Ok(Report {
                 outcome,
-                pause: self.pause.and_then(|pause| pause.length),
+                pause: self.pause.map(Pause::length),
                 totals: self.steps.totals,
             }),
         }
@@ -240,7 +244,7 @@ impl<S: Site, O: Operator> Runner<'_, S, O> {
             });
         }
         if let (Period::Finishing, Some(pause)) = (period, &mut self.pause) {
-            pause.length = Some(pause.began.elapsed().unwrap_or_default());
+            pause.length = Some(pause.length());
         }
         self.has_reported_outage = false;
         self.deadline = length.and_then(|length| Some((Instant::now().checked_add(length)?, length)));

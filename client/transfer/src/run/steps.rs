@@ -22,6 +22,8 @@ use crate::{
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Totals {
     pub is_from_etcd: bool,
+    /// Whether the source has recorded where a move took its keys.
+    pub has_departure: bool,
     /// The number of keys that were deleted from an old copy or an arrival.
     pub removed_keys: i64,
     /// The revision after the last request that opened a standby or raised a revision.
@@ -70,6 +72,7 @@ impl Steps {
         let prefixes = &job.command.prefixes;
         if let Probe::Up(source) = source {
             self.totals.is_from_etcd = source.is_etcd();
+            self.totals.has_departure |= !source.transfers.departures.is_empty();
         }
         match step {
             Step::Check(route) => {

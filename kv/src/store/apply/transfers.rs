@@ -23,7 +23,10 @@ const RECORD_BYTES_MAX: usize = 160 << 10;
 pub(super) fn announce<E: Engine>(writer: &mut Writer<'_, E>, departure: &Transfer) -> Result<Response, Error> {
     let departure = checked(Some(departure))?;
     change(writer, |transfers| {
-        let is_same = |other: &Transfer| other.move_id == departure.move_id && other.prefixes == departure.prefixes;
+        let is_same = |other: &Transfer| {
+            (other.move_id, other.other_id) == (departure.move_id, departure.other_id)
+                && other.prefixes == departure.prefixes
+        };
         transfers.departures.retain(|other| !is_same(other));
         push(&mut transfers.departures, departure);
     });

@@ -2,7 +2,7 @@
 
 use transfer::{
     Cause,
-    plan::{Aftermath, Intent, Outcome, Remedy},
+    plan::{Aftermath, Command, Intent, Outcome, Remedy},
     run::{Report, Stopped},
 };
 
@@ -16,6 +16,7 @@ use crate::{
 pub fn print(report: &Report, suggest: &Suggestions<'_>) -> Result<(), Failure> {
     let (command, totals) = (suggest.command, report.totals);
     let prefixes = &command.prefixes;
+    warn_if_forced(report, command);
     let text = match report.outcome {
         Outcome::Moved {
             revision,
@@ -32,7 +33,7 @@ pub fn print(report: &Report, suggest: &Suggestions<'_>) -> Result<(), Failure> 
             print_moved(report, revision, was_open, suggest);
             return Ok(());
         }
-        Outcome::Checked => "the move has passed its checks; nothing was changed".to_owned(),
+        Outcome::Checked => "the move has passed its checks, which do not compare keys; nothing was changed".to_owned(),
         Outcome::Ended => format!("the destination now accepts writes after revision {}", totals.revision),
         Outcome::NothingToAbandon if prefixes.is_empty() => {
             "the source accepts writes; there is no move to abandon".to_owned()
@@ -42,15 +43,7 @@ pub fn print(report: &Report, suggest: &Suggestions<'_>) -> Result<(), Failure> 
             "the move was abandoned; the source serves the keys again, after revision {}",
             totals.revision
         ),
-        Outcome::Abandoned => {
-            if command.is_forced && command.revision_bump > 0 && prefixes.is_empty() {
-                print_note(
-                    "Warning: the source has kept its revision. If a client has used the destination, restart it, so \
-                     that it lists again",
-                );
-            }
-            "the move was abandoned; the source serves the keys again".to_owned()
-        }
+        Outcome::Abandoned => "the move was abandoned; the source serves the keys again".to_owned(),
         Outcome::Removed if command.intent == Intent::Abandon => {
             format!(
                 "the move was abandoned; {} copied keys were deleted",
@@ -64,6 +57,24 @@ pub fn print(report: &Report, suggest: &Suggestions<'_>) -> Result<(), Failure> 
         Outcome::Following | Outcome::Failed(_) => unreachable!("these outcomes end in a failure"),
     };
     print_line(&text)
+}
+
+/// Names what a forced command could not ensure.
+fn warn_if_forced(report: &Report, command: &Command) {
+    let is_whole = command.prefixes.is_empty();
+    match report.outcome {
+        _ if !command.is_forced => {}
+        Outcome::Ended => print_note(
+            "Warning: if the source still runs, its clients may keep writing or renewing their locks there. Unless this \
+             is to be an independent copy, stop the source now",
+        ),
+        Outcome::Abandoned if is_whole && !report.totals.has_departure => print_note(
+            "Warning: this source has not recorded the destination's endpoints, so a mistyped one would not be noticed. \
+             Make sure that the destination is stopped. The source has kept its revision, so restart the clients that \
+             have used the destination",
+        ),
+        _ => {}
+    }
 }
 
 /// An output error is not a failure here, because scripts redirect the clients only after exit code 0.
@@ -114,8 +125,8 @@ fn describe(aftermath: Aftermath, suggest: &Suggestions<'_>) -> Option<String> {
     Some(match aftermath {
         Aftermath::Unchanged => return None,
         Aftermath::NotClosed if suggest.command.intent == Intent::Follow => return None,
-        Aftermath::NotClosed if is_whole => "The source was not closed; keep the clients on it".to_owned(),
-        Aftermath::NotClosed => "This command closed no keys; keep the clients on the source".to_owned(),
+        Aftermath::NotClosed if is_whole => "The source was not closed by this command".to_owned(),
+        Aftermath::NotClosed => "This command closed no keys".to_owned(),
         Aftermath::Reopened if is_whole => "The move was aborted; the source accepts writes".to_owned(),
         Aftermath::Reopened => "The move was aborted; the source serves the keys".to_owned(),
         Aftermath::StillClosed => format!(

@@ -25,24 +25,27 @@ pub fn describe(refusal: &Refusal, suggest: &Suggestions<'_>) -> Failure {
 
 fn failed_probe(side: Side, error: &Error, suggest: &Suggestions<'_>) -> Failure {
     let mut failure = Failure::from(error.clone());
-    failure.message = format!("{}. {}", failure.message, check_flags(side, suggest));
+    failure.message = format!("{}. {}", failure.message, check_flags(side, error, suggest));
     failure
 }
 
 /// Returns the sentence that names the flags with which the cluster on `side` is reached.
-fn check_flags(side: Side, suggest: &Suggestions<'_>) -> String {
-    match side {
-        Side::Source => "That is the source: check --endpoints, --user, --cacert and --command-timeout".to_owned(),
-        Side::Destination => format!(
-            "That is the destination, {}. {}. When it is healthy, repeat this command with the --dest-* flags that it needs",
-            suggest.destination(),
-            if suggest.has_destination_flags {
-                "It needs a root user, and a standby has the source's users"
-            } else {
-                "It does not use the source's credentials, and none of --dest-user, --dest-cacert and --dest-cert is set"
-            }
-        ),
+fn check_flags(side: Side, error: &Error, suggest: &Suggestions<'_>) -> String {
+    if side == Side::Source {
+        return "That is the source: check --endpoints, --user, --cacert and --command-timeout".to_owned();
     }
+    let hint = match error {
+        _ if !suggest.has_destination_flags => {
+            "It does not use the source's credentials, and none of --dest-user, --dest-cacert and --dest-cert is set"
+        }
+        Error::Server { .. } => "It needs a root user, and a standby has the source's users",
+        _ if error.is_tls_mismatch() => "Check --dest-cacert, --dest-cert and --dest-key",
+        _ => "Check that it runs",
+    };
+    format!(
+        "That is the destination, {}. {hint}. Repeat this command with the --dest-* flags that it needs",
+        suggest.destination()
+    )
 }
 
 fn text(refusal: &Refusal, suggest: &Suggestions<'_>) -> String {
@@ -110,7 +113,7 @@ fn text(refusal: &Refusal, suggest: &Suggestions<'_>) -> String {
         ),
         Refusal::DestinationClosed => {
             "the destination has the alarm CORRUPT: it is damaged, or it or its snapshot was closed by an earlier move. \
-             Check the order of the clusters, or use a new one"
+             Check the order of the clusters. To move keys into it, wipe its members and start them empty"
                 .to_owned()
         }
         Refusal::DestinationHasData if command.refills => {
@@ -157,10 +160,14 @@ fn text(refusal: &Refusal, suggest: &Suggestions<'_>) -> String {
              for good, then run {}",
             suggest.remedy(Remedy::ForceAbandon)
         ),
-        Refusal::ClosedForEtcd(last) => format!(
-            "{CLOSED}, and the destination is an etcd, which always accepts writes. If `move` printed \"moved at \
-             revision {last}\", stop the source and point its clients at the destination. Otherwise keep clients away \
-             from the destination, run {run} to reopen the source, then start the move again"
+        Refusal::ClosedForEtcd { last, reached } if reached < last => format!(
+            "{CLOSED} at revision {last}, and the destination is an etcd at revision {reached}, so the move did not \
+             finish. Keep clients away from the destination, run {run} to reopen the source, then start the move again"
+        ),
+        Refusal::ClosedForEtcd { last, reached } => format!(
+            "{CLOSED} at revision {last}, and the destination is an etcd at revision {reached}, which always accepts \
+             writes. If `move` printed \"moved at revision {last}\", or clients already use the destination, stop the \
+             source. Otherwise run {run} to reopen the source, then start the move again"
         ),
         Refusal::OtherDestination(endpoints) => format!(
             "the source has closed the keys, but for a move to another cluster than this destination{}. Check the \
@@ -168,8 +175,8 @@ fn text(refusal: &Refusal, suggest: &Suggestions<'_>) -> String {
             at(endpoints)
         ),
         Refusal::Unverified => format!(
-            "{CLOSED} and the destination is open, but it has no record of this move: it was opened by force, restored \
-             or founded again. Check the endpoints. If it has the keys, stop the source. Otherwise stop all members of \
+            "{CLOSED} and the destination is open, but it has no record of this move: it was opened by force or by \
+             release 0.7, restored, or founded again. Check the endpoints. If it has the keys, stop the source. Otherwise stop all members of \
              the destination for good, then run {}",
             suggest.remedy(Remedy::ForceAbandon)
         ),
@@ -221,7 +228,7 @@ fn text(refusal: &Refusal, suggest: &Suggestions<'_>) -> String {
         Refusal::NotLost(side, error) => format!(
             "the other cluster is not lost: a member responded ({error}), so it may accept writes. {}. To give it up, \
              stop all of its members for good",
-            check_flags(*side, suggest)
+            check_flags(*side, error, suggest)
         ),
         Refusal::OtherEndpoints(recorded) => format!(
             "the other cluster of this move is at {recorded}. Name those endpoints as the last argument, because a \
