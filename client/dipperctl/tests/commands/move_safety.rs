@@ -2,8 +2,12 @@
 
 use std::{fs, process::Command, time::Duration};
 
-use dipper_client::{Client, etcdserverpb::LeaseTimeToLiveRequest};
+use dipper_client::{
+    Client,
+    etcdserverpb::{AlarmType, LeaseTimeToLiveRequest},
+};
 use futures_util::{StreamExt, stream};
+use proto::move_alarm;
 use testkit::{Cluster, Kind, copies::State, ctl::await_revision, process::all_text, text::assert_contains};
 use tokio::time::sleep;
 
@@ -151,6 +155,21 @@ async fn moved_cluster_is_reopened_only_by_force_and_once_its_destination_is_sil
 }
 
 #[tokio::test]
+async fn source_that_two_dead_moves_have_closed_reopens_once_both_are_abandoned() {
+    let source = cluster_with(&["a"], &[]).await;
+    let standbys = [source.standby(&[], &[]), source.standby(&[], &[])];
+    for standby in &standbys {
+        let id = standby.client.status().await.unwrap().header.unwrap().cluster_id;
+        source.raise(AlarmType::Corrupt, move_alarm::id(id, 0)).await;
+    }
+    let output = refusal(&moving(&source, "--abandon", &standbys[0]));
+    assert_contains(&output, "another move has closed it too");
+    source.client.put("a", "2").await.unwrap_err();
+    dipperctl(&moving(&source, "--abandon", &standbys[1]));
+    source.client.put("a", "2").await.unwrap();
+}
+
+#[tokio::test]
 async fn dry_run_and_wrong_clusters_change_nothing() {
     let source = cluster_with(&["a"], &[]).await;
     let (empty, standby) = (cluster_with(&[], &[]).await, source.standby(&[], &[]));
@@ -293,7 +312,13 @@ async fn lease_from_etcd_outlasts_its_ttl_until_it_is_renewed_on_the_destination
         keys: false,
     };
     assert_eq!(destination.client.lease_time_to_live(request).await.unwrap().ttl, 3);
-    wait_for_async("the grace period to end", async || !exists("left").await).await;
+
+    // A further cluster would not know of the grace period.
+    let next = cluster_with(&[], &[]).await;
+    let output = run(DIPPERCTL, &destination.url, &["move", "--max-pause=1m", &next.url], "");
+    assert_contains(&all_text(&output), "waiting for the end of the grace period");
+    let has_expired = async || next.client.get("left").await.unwrap().count == 0;
+    wait_for_async("the lease to expire", has_expired).await;
 }
 
 #[tokio::test]

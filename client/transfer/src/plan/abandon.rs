@@ -31,7 +31,9 @@ pub(super) fn decide(
     let source = source.up(Side::Source)?;
     if let Probe::Up(destination) = destination
         && let Some(arrival) = destination.arrival_from(source, &command.prefixes)
-        && !source.is_moving_to(destination, &command.prefixes)
+        && (!source.is_moving_to(destination, &command.prefixes)
+            || source.custody == Custody::Moved
+            || source.custody.is_standby())
     {
         let decision = if command.is_forced {
             remove(arrival)
@@ -83,7 +85,7 @@ pub(super) fn is_swapped(command: &Command, source: &Cluster, destination: &Prob
         return false;
     };
     if command.prefixes.is_empty() {
-        return !destination.closures.is_empty() && !destination.is_closed_for_other_than(source.id);
+        return !destination.closures_for(source.id).is_empty();
     }
     destination.move_of(&command.prefixes).is_some_and(|moved| {
         moved.destination_id == source.id && matches!(moved.phase(), MovePhase::Closed | MovePhase::Confirmed)
@@ -101,34 +103,45 @@ fn whole(command: &Command, stage: &Stage, source: &Cluster, probe: &Probe) -> R
     if !command.prefixes.is_empty() {
         return Err(source.state_of_move(probe));
     }
-    let all = source.closures.clone();
-    let is_untouched = match probe.unless_lost(Side::Destination)? {
+    // A command for another destination may have closed the source too. Its alarm stays.
+    let (mut alarms, is_untouched) = match probe.unless_lost(Side::Destination)? {
         None if !command.is_forced => return Err(Refusal::MayHaveWrites),
-        None => {
-            let recorded: Vec<_> = source.departures(&command.prefixes).collect();
-            if let Some(other) = recorded.iter().find(|other| !is_named(command, &other.other_endpoints)) {
-                return Err(Refusal::OtherEndpoints(other.other_endpoints.clone()));
+        None => (alarms_for_endpoints(command, source)?, false),
+        Some(destination) => {
+            let alarms = source.closures_for(destination.id);
+            match source.state_of_move(probe) {
+                Refusal::Behind { .. } | Refusal::CaughtUp(_) => return Ok(fence().then(Stage::Fenced(alarms))),
+                Refusal::ClosedForEtcd { .. } | Refusal::DestinationLostKeys if command.is_forced => {
+                    (alarms, destination.is_etcd() && destination.revision == source.revision)
+                }
+                state => return Err(state),
             }
-            false
         }
-        Some(destination) => match source.state_of_move(probe) {
-            Refusal::Behind { .. } | Refusal::CaughtUp(_) => return Ok(fence().then(Stage::Fenced(all))),
-            Refusal::ClosedForEtcd { .. } | Refusal::DestinationLostKeys if command.is_forced => {
-                destination.is_etcd() && destination.revision == source.revision
-            }
-            state => return Err(state),
-        },
     };
     // The revision rises before the last alarm is cleared, or together with that.
-    let raised = all.iter().position(|id| proto::move_alarm::is_of_move(*id));
+    let raised = alarms.iter().position(|id| proto::move_alarm::is_of_move(*id));
     let raised = raised.filter(|_| source.keeps_transfers() && command.revision_bump > 0 && !is_untouched);
-    let mut others = all;
-    let id = others.remove(raised.unwrap_or(0));
+    let id = alarms.remove(raised.unwrap_or(0));
     let first = match raised {
         Some(_) => raise(command, Cause::ClearsAlarm(id)),
         None => clear(id),
     };
-    Ok(first.then(Stage::Fenced(others)))
+    Ok(first.then(Stage::Fenced(alarms)))
+}
+
+/// Returns the source's alarms, except those that it has recorded for other endpoints than the command's. Fails if none
+/// is left.
+fn alarms_for_endpoints(command: &Command, source: &Cluster) -> Result<Vec<u64>, Refusal> {
+    let mut alarms = source.closures.clone();
+    for departure in source.departures(&command.prefixes) {
+        if !is_named(command, &departure.other_endpoints) {
+            alarms.retain(|id| *id != departure.move_id);
+        }
+        if alarms.is_empty() {
+            return Err(Refusal::OtherEndpoints(departure.other_endpoints.clone()));
+        }
+    }
+    Ok(alarms)
 }
 
 /// Abandons `moved`, a row of `source`.
@@ -296,4 +309,80 @@ fn raise(command: &Command, cause: Cause) -> Decision {
         cause: Some(cause),
     };
     Decision::send(Side::Source, Request::Raise(request))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use proto::node::{Arrival, PrefixMoves};
+
+    use super::*;
+    use crate::plan::{Intent, Plan};
+
+    fn row(other_id: u64) -> PrefixMove {
+        PrefixMove {
+            id: 1,
+            prefixes: vec!["pods/".into()],
+            destination: format!("host-{other_id}"),
+            destination_id: other_id,
+            is_confirmed: true,
+            is_finished: true,
+            ..PrefixMove::default()
+        }
+    }
+
+    fn arrival() -> PrefixMove {
+        PrefixMove {
+            arrival: Some(Box::new(Arrival::default())),
+            ..row(1)
+        }
+    }
+
+    fn cluster(id: u64, custody: Custody, row: PrefixMove) -> Probe {
+        Probe::Up(Box::new(Cluster {
+            id,
+            version: Some(proto::CLUSTER_VERSION),
+            custody,
+            moves: PrefixMoves {
+                moves: vec![row],
+                ..PrefixMoves::default()
+            },
+            ..Cluster::default()
+        }))
+    }
+
+    fn force_abandon(source: &Probe, destination: &Probe) -> Step {
+        let command = Command {
+            intent: Intent::Abandon,
+            prefixes: Prefixes::from(&row(2).prefixes[..]),
+            source_endpoints: vec!["host-1".into()],
+            destination_endpoints: vec!["host-2".into()],
+            pause_max: Duration::ZERO,
+            lease_grace: Duration::ZERO,
+            revision_bump: 0,
+            is_forced: true,
+            allows_empty: false,
+            refills: false,
+            is_dry_run: false,
+            nonce: 0,
+        };
+        Plan::new(command).next(source, destination).unwrap()
+    }
+
+    #[test]
+    fn arrival_that_a_standby_has_copied_does_not_keep_the_source_closed() {
+        let source = cluster(1, Custody::Open, row(2));
+        let standby = cluster(2, Custody::Standby, arrival());
+        let reopen = Request::Move(move_step::Step::ForceAbandon(row(2)));
+        assert_eq!(force_abandon(&source, &standby), Step::Send(Side::Source, reopen));
+    }
+
+    #[test]
+    fn arrival_can_be_removed_once_its_source_is_a_standby() {
+        let standby = cluster(1, Custody::Standby, row(2));
+        let destination = cluster(2, Custody::Open, arrival());
+        let removal = Step::RemoveKeys(Side::Destination, arrival());
+        assert_eq!(force_abandon(&standby, &destination), removal);
+    }
 }

@@ -125,10 +125,10 @@ impl Cluster {
             .is_none_or(|standby| [0, source.id].contains(&standby.source_id))
     }
 
-    /// Returns whether one of its alarms is that of a move to another cluster than `destination`.
-    pub(super) fn is_closed_for_other_than(&self, destination_id: u64) -> bool {
-        let is_foreign = |id: &u64| *id != ALARM_OF_ANY_MOVE && !move_alarm::is_of_move_to(*id, destination_id);
-        self.closures.iter().any(is_foreign)
+    /// Returns those of its alarms that may belong to a move to the cluster `destination_id`.
+    pub(super) fn closures_for(&self, destination_id: u64) -> Vec<u64> {
+        let is_own = |id: &u64| *id == ALARM_OF_ANY_MOVE || move_alarm::is_of_move_to(*id, destination_id);
+        self.closures.iter().copied().filter(is_own).collect()
     }
 
     /// Returns the first row of its table of moves that has a key with `prefixes`.
@@ -137,10 +137,11 @@ impl Cluster {
         self.moves.moves.iter().find(overlaps)
     }
 
-    /// Returns its unfinished copy of exactly `prefixes` from `source`.
+    /// Returns its unfinished copy of exactly `prefixes` from `source`. That in a standby's table is another cluster's.
     pub fn arrival_from(&self, source: &Self, prefixes: &Prefixes) -> Option<&PrefixMove> {
         self.move_of(prefixes).filter(|arrival| {
-            arrival.phase() == MovePhase::Arriving
+            !self.custody.is_standby()
+                && arrival.phase() == MovePhase::Arriving
                 && arrival.prefixes == prefixes.as_slice()
                 && arrival.destination_id == source.id
         })
@@ -174,7 +175,7 @@ impl Cluster {
             return self.custody == Custody::Open
                 && self.filled_from().is_some_and(|standby| standby.prefixes.is_empty())
                 && self.may_be_copy_of(source)
-                && !source.is_closed_for_other_than(self.id)
+                && !source.closures_for(self.id).is_empty()
                 && self.revision >= source.revision;
         }
         self.transfers.receipts.iter().any(|receipt| {

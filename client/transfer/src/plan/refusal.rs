@@ -179,7 +179,7 @@ impl Cluster {
         match destination.custody {
             Custody::Moved => Refusal::MovedOn(destination.moved_to()),
             _ if destination.has_received_all_of(self) => Refusal::Finished(last),
-            _ if self.is_closed_for_other_than(destination.id) => Refusal::OtherDestination(self.moved_to()),
+            _ if self.closures_for(destination.id).is_empty() => Refusal::OtherDestination(self.moved_to()),
             _ if destination.is_etcd() => Refusal::ClosedForEtcd { last, reached },
             Custody::Standby if reached == last && is_own_standby => Refusal::CaughtUp(last),
             Custody::Standby if reached <= last => Refusal::Behind { last, reached },

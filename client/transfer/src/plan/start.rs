@@ -136,6 +136,9 @@ fn copy(command: &Command, stage: &Stage, source: &Cluster, destination: &Cluste
     if command.is_dry_run {
         return Ok(Decision::done(Outcome::Checked));
     }
+    if command.intent == Intent::Move && source.transfers.lease_grace_ms > 0 && !command.lease_grace.is_zero() {
+        return Ok(Decision::new(Step::AwaitLeaseGrace));
+    }
     let mut hold = Hold {
         is_first: true,
         is_own: true,

@@ -99,6 +99,9 @@ pub enum Route {
 pub enum Step {
     /// Observe again, because this cluster did not respond.
     Wait(Side),
+    /// Observe again, because the source's leases have come from an etcd that may still renew them. Another cluster would
+    /// not know of their grace period.
+    AwaitLeaseGrace,
     /// Check limits, space and users, and ask the operator. Change nothing.
     Check(Route),
     /// Replace the destination's keys with a snapshot of the source, unless its latest restore or fill is no longer

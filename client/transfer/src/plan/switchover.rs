@@ -90,7 +90,7 @@ fn verify<'a>(
         return Ok(Err(Side::Source));
     };
     let revision = closed_at(hold, source).ok_or(Refusal::Reopened)?;
-    if hold.is_whole() && source.is_closed_for_other_than(hold.moved.destination_id) {
+    if hold.is_whole() && source.closures_for(hold.moved.destination_id) != source.closures {
         return Err(Refusal::Contested);
     }
     match destination.awaited(Side::Destination)? {

@@ -1,10 +1,13 @@
 //! Takes the steps that a plan has chosen.
 
+use std::time::Duration;
+
 use dipper_client::{
     Client, Error, Reason,
     etcdserverpb::AlarmRequest,
     follow::{self, PrefixMove},
 };
+use tokio::time::sleep;
 
 use super::{job::Job, preflight};
 use crate::{
@@ -17,6 +20,10 @@ use crate::{
     requests::take_step,
     retry::retry,
 };
+
+const GRACE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const AWAITS_GRACE: &str = "waiting for the end of the grace period of the source's leases, which have just come from \
+    etcd. If that etcd is stopped, --lease-grace 0s skips this";
 
 /// What the steps of a command have found and done.
 #[derive(Clone, Copy, Debug, Default)]
@@ -39,6 +46,8 @@ pub struct Steps {
     renewals: Option<Etcd>,
     standby: Option<Standby>,
     arriving: Option<Arriving>,
+    /// The display of a wait.
+    waiting: Option<Progress>,
     pub totals: Totals,
 }
 
@@ -50,6 +59,7 @@ impl Steps {
             renewals: None,
             standby: None,
             arriving: None,
+            waiting: None,
             totals: Totals::default(),
         }
     }
@@ -74,6 +84,7 @@ impl Steps {
             self.totals.is_from_etcd = source.is_etcd();
             self.totals.has_departure |= !source.transfers.departures.is_empty();
         }
+        self.waiting.take_if(|_| step != Step::AwaitLeaseGrace);
         match step {
             Step::Check(route) => {
                 if route == Route::Etcd && !job.command.is_dry_run {
@@ -127,6 +138,13 @@ impl Steps {
                     retry(&self.destination, alarms::clear_inherited).await?;
                 }
                 self.send(side, request).await
+            }
+            Step::AwaitLeaseGrace => {
+                self.waiting
+                    .get_or_insert_with(Progress::new)
+                    .report(AWAITS_GRACE.to_owned());
+                sleep(GRACE_POLL_INTERVAL).await;
+                Ok(())
             }
             Step::Wait(_) | Step::Done(_) => Ok(()),
         }

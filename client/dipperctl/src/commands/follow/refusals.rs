@@ -274,11 +274,11 @@ fn text(refusal: &Refusal, suggest: &Suggestions<'_>) -> String {
         }
         Refusal::Reopened => "the move was abandoned, after --max-pause or by another command".to_owned(),
         Refusal::Contested if command.intent == Intent::Abandon => {
-            "the source is still closed: another move has closed it meanwhile, or --endpoints names an etcd grpc-proxy, \
-             through which it cannot be reopened"
+            "the source is still closed: another move has closed it too, or --endpoints names an etcd grpc-proxy, through \
+             which it cannot be reopened. Run `dipperctl doctor` there"
                 .to_owned()
         }
-        Refusal::Contested => "another command is moving the source to a different cluster".to_owned(),
+        Refusal::Contested => "another command is moving the source to a different cluster. If it has died, abandon its move".to_owned(),
         Refusal::CopyChanged => {
             "the destination has changed during the move: a client or another command has written to it, filled it or \
              opened it"
