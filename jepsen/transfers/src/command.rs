@@ -269,6 +269,11 @@ impl World {
             source_endpoints: Vec::new(),
         };
         let before = self.clusters[at].observe(&prefixes);
+        if matches!(step, Step::Fill { .. }) && !before.keeps_transfers() {
+            // Before cluster version 11, a request to open a standby cannot name its fill, and would open the next one.
+            self.late
+                .retain(|(target, op, _)| *target != at || !matches!(op, Op::Follow(_)));
+        }
         let mut destination = self.destination(at);
         let result = match step {
             Step::Wait(_) | Step::AwaitLeaseGrace => return Ok(Ok(())),

@@ -103,6 +103,15 @@ fn rolling_restart_converts_to_manual_membership_and_back() {
         });
     }
     fleet.await_peer_status(200);
+    fleet.until("all members have forgotten the secret", |fleet| {
+        (0..3).all(|i| {
+            fleet
+                .cluster
+                .member(i)
+                .log_text()
+                .contains("forgetting the earlier one")
+        })
+    });
     for (i, arguments) in automatic.iter().enumerate() {
         fleet.restart_with(i, |member| member.arguments.clone_from(arguments));
     }

@@ -230,11 +230,7 @@ async fn failed_move_leaves_the_source_writable() {
         assert!(destination.client().put("b", "2").await.is_err());
     };
     assert_move_fails(&[&from, &unrelated.endpoints()], "holds data").await;
-    assert_move_fails(
-        &[&unrelated.endpoints(), &to],
-        "the clusters differ: the source has \"a\"",
-    )
-    .await;
+    assert_move_fails(&[&unrelated.endpoints(), &to], "the clusters differ: both have \"a\"").await;
     assert_move_fails(&[&to, &to], "the same cluster").await;
     assert_move_fails(
         &[&from, &to, "--max-pause=0s"],

@@ -30,6 +30,8 @@ pub async fn agree(node: Arc<Node>, dir: AutoDir) {
                         node.logger,
                         "all members have this join secret: the peer port now requires it"
                     );
+                } else {
+                    info!(node.logger, "no member has a join secret: forgetting the earlier one");
                 }
             }
             Err(error) if logged.is_due(&error.to_string()) => {

@@ -59,6 +59,8 @@ fn recovery_without_the_archive_needs_a_named_revision() {
     let (mut site, archive) = archived_site();
     fill_archived(&site, &archive, "before");
     let (revision, state) = site.state(0);
+    let record = site.cluster.member(0).data_dir.join("ARCHIVE");
+    testkit::wait::wait_for("the member to record its archive", || record.exists());
     site.lose(&[1], &[0]);
     fs::rename(&archive, site.path("away")).unwrap();
     fs::write(&archive, "not a directory").unwrap();
