@@ -166,6 +166,17 @@ fn old_and_new_cluster_can_both_be_restored_from_one_archive_after_a_data_wipe()
     let old_state = archived.state(last);
     archived.cluster.kill(0);
     fs::remove_dir_all(&archived.cluster.member(0).data_dir).unwrap();
+    // Beside its archive, the empty member would start closed.
+    let flag = archived
+        .cluster
+        .member(0)
+        .arguments
+        .iter()
+        .position(|flag| flag.starts_with("--backup-to="));
+    let flag = archived.cluster.member_mut(0).arguments.remove(flag.unwrap());
+    archived.cluster.restart_ready(0);
+    archived.cluster.kill(0);
+    archived.cluster.member_mut(0).arguments.push(flag);
     archived.cluster.restart_ready(0);
     archived.put_archived("fresh");
 

@@ -78,6 +78,10 @@ fn unavailable_storage_is_an_error_with_the_check_flag_but_member_still_starts()
     let (code, text) = check(&cluster);
     assert!(code == Some(1) && text.contains("503"), "{text}");
 
+    // Only an empty member needs its archive.
+    s3.inject(|_| None);
+    cluster.restart_ready(0);
+    cluster.kill(0);
     s3.inject(|_| Some(Fault::Delay(2 * WITHIN)));
     cluster.restart_ready(0);
     cluster.rpc(0).put(b"a", b"b").unwrap();

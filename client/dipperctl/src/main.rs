@@ -211,7 +211,7 @@ impl Command {
 fn main() -> ExitCode {
     warn_about_unknown_variables();
     transfer::report::set_reporter(&support::frontend::Printer);
-    match parse().and_then(run) {
+    match support::scratch::catch_disk_errors(|| parse().and_then(run)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             if !failure.message.is_empty() {

@@ -13,12 +13,12 @@ use proto::{
     etcdserverpb::{AlarmMember, AlarmType},
     leasepb,
     mvccpb::KeyValue,
-    node::{AuthState, AuthUser, CopiedUsers, EnableAuth, Membership, PrefixMoves},
+    node::{AuthState, AuthUser, CopiedUsers, EnableAuth, Member, Membership, PrefixMoves},
 };
 
 use super::{
-    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, FINISHED_COMPACT, KEY, LEASE, META, MOVES,
-    REVISION_MAX, SCHEDULED_COMPACT, change_of,
+    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, FINISHED_COMPACT, KEY, LEASE, MEMBERS, META,
+    MOVES, REVISION_MAX, SCHEDULED_COMPACT, change_of,
 };
 use crate::{
     arena::Arena,
@@ -340,6 +340,22 @@ pub fn users_in(file: &Reader) -> Result<CopiedUsers, FileError> {
         auth_revision: state.revision,
         enable: state.is_enabled.then(EnableAuth::default),
     })
+}
+
+/// Returns the IDs and peer URLs of the members that a snapshot lists. A restore does not need them, so a malformed one is
+/// left out.
+pub fn members_in(file: &Reader) -> Result<Vec<Member>, FileError> {
+    let parse = |json: &[u8]| {
+        let member: serde_json::Value = serde_json::from_slice(json).ok()?;
+        Some(Member {
+            id: member["id"].as_u64()?,
+            peer_urls: serde_json::from_value(member["peerURLs"].clone()).ok()?,
+            ..Member::default()
+        })
+    };
+    let rows = file.rows(MEMBERS.as_bytes());
+    rows.filter_map(|row| row.map(|(_, json)| parse(&json)).transpose())
+        .collect()
 }
 
 fn auth_state(file: &Reader) -> Result<AuthState, FileError> {

@@ -45,8 +45,12 @@ use crate::{
 /// The size of one step. A step exceeds `bytes` only with a single key.
 const LOADED: Portion = Portion {
     rows: 4096,
-    bytes: 1 << 20,
+    bytes: 512 << 10,
 };
+/// Maximum size of a key's revisions, version and lease in a step, with the tags and lengths.
+const KEY_OVERHEAD_BYTES: usize = 72;
+// A proxy such as nginx accepts requests of 1 MiB by default.
+const _: () = assert!(LOADED.bytes + LOADED.rows * KEY_OVERHEAD_BYTES < 1 << 20);
 /// Number of keys after which a page of digests ends, so that it arrives within the request's deadline.
 const DIGESTED_KEYS: usize = 50_000;
 
@@ -293,6 +297,18 @@ fn without_timeouts(table: &PrefixMoves) -> PrefixMoves {
 }
 
 impl<E: Engine> View<E> {
+    /// Returns an upper bound on the size of the steps of [`Loads`]. Reads all keys.
+    pub fn load_bytes_max(&self) -> usize {
+        let mut largest = 0;
+        self.snapshot.visit_once(Family::Cur, &[], |key, row| {
+            largest = largest.max(key.len() + RecordRef::read(row).value.len());
+            ControlFlow::Continue(())
+        });
+        let rows = LOADED.rows.min(self.keys_total() as usize + self.leases_total());
+        let batch = LOADED.bytes.min(self.live_bytes() as usize) + rows * KEY_OVERHEAD_BYTES;
+        batch.max(largest + KEY_OVERHEAD_BYTES)
+    }
+
     /// Returns the number of keys that `prefixes` select, and the bytes of their keys and values. Reads all keys, unless
     /// there are no prefixes.
     pub fn size_of(&self, prefixes: &Prefixes) -> (u64, u64) {

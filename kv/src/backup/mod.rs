@@ -40,7 +40,7 @@ pub use self::{
     changes::Gap,
     export::Export,
     history_hash::HistoryHash,
-    import::{Import, Imported, users_in},
+    import::{Import, Imported, members_in, users_in},
     loads::Loads,
     status::{Status, live_rows},
 };

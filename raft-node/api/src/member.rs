@@ -253,6 +253,11 @@ pub trait Admin: Member {
     fn disk_headroom_bytes(&self) -> Option<u64> {
         None
     }
+    /// Returns the public keys to which this member encrypts backups, separated by commas.
+    #[allow(clippy::unnecessary_literal_bound, reason = "an implementation borrows from itself")]
+    fn backup_recipients(&self) -> &str {
+        ""
+    }
     /// Reads this member's archive, if it has one.
     fn check_archive(&self, _deadline: Instant) -> impl Future<Output = Option<ArchiveCheck>> + Send {
         std::future::ready(None)

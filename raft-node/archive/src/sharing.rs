@@ -150,6 +150,17 @@ impl Timeline {
         Ok(None)
     }
 
+    /// Returns whether the cluster `cluster_id` has written this timeline, or began one in the same archive after this
+    /// one had ended.
+    pub async fn leads_to(&self, cluster_id: u64) -> Result<bool, Error> {
+        for own in self.archive.timelines_of(cluster_id).await? {
+            if own.id == self.id || own.concurrent_timeline(&[self.id]).await?.is_none() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns whether this timeline began after `other` had ended, and a member of each had the same peer URL.
     pub(crate) async fn succeeds(&self, other: &Self) -> Result<bool, Error> {
         let (Some(own), Some(earlier)) = (self.period().await?, other.period().await?) else {

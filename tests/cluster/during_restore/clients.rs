@@ -3,6 +3,7 @@
 use std::{thread, time::Duration};
 
 use dipper_client::{RegistrationState, ServerError};
+use proto::v3lockpb::{LockRequest, lock_client::LockClient};
 use testkit::{http::ask, rpc::runtime, site::WITHIN};
 
 use super::*;
@@ -96,4 +97,61 @@ fn waiting_lock_and_election_calls_end_when_the_cluster_is_cleared() {
     for waiter in waiters {
         assert_contains(&within(waiter).unwrap(), NO_LEADER);
     }
+}
+
+/// Starts a `Lock` call with the credentials `token`, and waits until it is second in the queue.
+fn spawn_waiter(site: &Site, token: Option<String>) -> tokio::task::JoinHandle<tonic::Status> {
+    let client = site.client(0);
+    let lease = within(client.lease_grant(600)).unwrap().id;
+    let url = site.cluster.client_url(0).to_owned();
+    let waiter = runtime().spawn(async move {
+        let channel = tonic::transport::Channel::from_shared(url).unwrap().connect().await;
+        let name = "name".into();
+        let mut request = tonic::Request::new(LockRequest { name, lease });
+        if let Some(token) = token {
+            request.metadata_mut().insert("token", token.parse().unwrap());
+        }
+        LockClient::new(channel.unwrap()).lock(request).await.unwrap_err()
+    });
+    await_queue(site, 2);
+    waiter
+}
+
+fn await_queue(site: &Site, length: i64) {
+    wait_for("the length of the queue", || {
+        within(site.client(0).get("name/").prefix()).unwrap().count == length
+    });
+}
+
+#[test]
+fn lock_call_that_a_restore_has_ended_leaves_the_queue() {
+    let site = Site::new(1, &[]).start();
+    let _held = within(site.client(0).lock("name").ttl(600)).unwrap();
+    let waiter = spawn_waiter(&site, None);
+    restore(&site, &save(&site));
+    assert_eq!(within(waiter).unwrap().message(), NO_LEADER);
+    await_queue(&site, 1);
+}
+
+#[test]
+fn lock_call_whose_login_has_ended_leaves_the_queue() {
+    let site = Site::new(1, &[]).with_auth().start();
+    site.run(0, "user add waiter:secret");
+    site.run(0, "user grant-role waiter root");
+    let held = within(site.client(0).lock("name").ttl(600)).unwrap();
+    let login = r#"{"name":"waiter","password":"secret"}"#;
+    let response = ask(
+        site.cluster.client_url(0),
+        "POST",
+        "/v3/auth/authenticate",
+        "",
+        login,
+        1,
+    );
+    let response: serde_json::Value = serde_json::from_str(&response.lines.concat()).unwrap();
+    let waiter = spawn_waiter(&site, Some(response["token"].as_str().unwrap().to_owned()));
+    within(site.client(0).user_change_password("waiter", "new")).unwrap();
+    within(held.unlock()).unwrap();
+    within(waiter).unwrap();
+    await_queue(&site, 0);
 }

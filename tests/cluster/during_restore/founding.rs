@@ -88,3 +88,74 @@ fn manual_cluster_awaits_a_restore_and_refuses_a_founder_without_the_flag() {
         assert_eq!(site.state(i).1, source.state(0).1);
     }
 }
+
+/// Returns a manual cluster that has archived some keys and lost all its disks, with the archive and the keys.
+fn wiped_manual_cluster(size: usize) -> (Site, String, Vec<String>) {
+    let mut site = Site::new(size, &[]);
+    let archive = directory(&site, "archive");
+    site.add_to_all(&format!("--backup-to={archive}"));
+    site = site.start();
+    fill(&site, 0, "archived");
+    await_archived(&site);
+    let archived = contents(&site, 0);
+    (0..size).for_each(|i| site.cluster.kill(i));
+    (0..size).for_each(|i| site.wipe(i));
+    (site, archive, archived)
+}
+
+#[test]
+fn wiped_manual_cluster_starts_closed_beside_its_archive() {
+    let (mut site, archive, archived) = wiped_manual_cluster(3);
+    (0..2).for_each(|i| site.cluster.restart(i));
+    site.await_ready(0);
+    assert_eq!(site.cluster.metric(0, "dipper_restore_cleared"), 1.0);
+    site.cluster.restart(2);
+    assert_awaits_restore(&site);
+    restore(&site, &format!("--from {archive}"));
+    (0..3).for_each(|i| assert_eq!(contents(&site, i), archived));
+}
+
+#[test]
+fn closed_cluster_is_opened_empty_above_its_archive() {
+    let (site, ..) = wiped_manual_cluster(1);
+    let site = site.start();
+    assert_awaits_restore(&site);
+    site.run(0, "restore --empty --yes");
+    let all = block_on(site.client(0).get("").prefix().send()).unwrap();
+    assert_eq!((all.count, all.header.unwrap().revision), (0, 4 + STEP));
+    fill(&site, 0, "new");
+    site.assert_fails(0, "restore --empty --yes", "only a new cluster");
+}
+
+#[test]
+fn closed_cluster_is_filled_by_a_move() {
+    let source = Site::new(1, &[]).start();
+    fill(&source, 0, "moved");
+    let moved = contents(&source, 0);
+    let site = wiped_manual_cluster(1).0.start();
+    source.run(0, &format!("move {}", site.cluster.client_url(0)));
+    assert_eq!(contents(&site, 0), moved);
+}
+
+#[test]
+fn late_founder_joins_the_peers_that_have_written_the_archive() {
+    let mut site = Site::new(3, &[]);
+    let archive = directory(&site, "archive");
+    site.add_to_all(&format!("--backup-to={archive}"));
+    (0..2).for_each(|i| site.cluster.restart(i));
+    site.await_ready(0);
+    fill(&site, 0, "early");
+    await_archived(&site);
+    site.cluster.restart_ready(2);
+    assert_eq!(site.state(2), site.state(0));
+}
+
+#[test]
+fn empty_founder_refuses_an_unreadable_archive() {
+    let mut site = Site::new(1, &[]);
+    let file = site.path("not-a-directory");
+    fs::write(&file, "").unwrap();
+    site.add_to_all(&format!("--backup-to={file}/archive"));
+    site.cluster.restart(0);
+    site.await_log(0, "must first check that the archive holds no earlier data");
+}

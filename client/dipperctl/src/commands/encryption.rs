@@ -1,4 +1,4 @@
-//! `snapshot keygen` and `snapshot decrypt`, and the decryption of files for `snapshot status` and `snapshot restore`.
+//! `snapshot keygen` and `snapshot decrypt`.
 
 use std::{
     fs::File,
@@ -6,18 +6,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use archive::{Error, Identities, KeyKind, KeyPair, is_encrypted};
+use archive::{Identities, KeyKind, KeyPair, is_encrypted};
 use clap::Args;
-use host::{
-    data_dir::sync_dir,
-    snapshots::{ScratchFile, SnapshotFile},
-};
+use host::{data_dir::sync_dir, snapshots::SnapshotFile};
 use tempfile::NamedTempFile;
 
 use crate::{
     failure::{Exit, Failure},
     output::{print_line, print_note, progress::bar},
-    support::interrupts::Interrupts,
+    support::{backup_file::decrypt, interrupts::Interrupts},
 };
 
 #[derive(Debug, Args)]
@@ -92,45 +89,6 @@ impl Decrypt {
     }
 }
 
-/// A snapshot file that has been decrypted if necessary.
-pub struct Plaintext {
-    pub snapshot: SnapshotFile,
-    /// The decrypted copy. It has no name, so it disappears even if the process is killed.
-    _copy: Option<ScratchFile>,
-}
-
-impl Plaintext {
-    /// Opens the snapshot at `path`. An encrypted one is decrypted on the file system of `scratch`, a directory that
-    /// need not exist yet.
-    pub fn open(path: &Path, identity: &[PathBuf], scratch: &Path) -> Result<Self, Failure> {
-        if path.is_dir() {
-            let path = path.display();
-            let text = format!(
-                "{path} is a directory, not a snapshot file. If it is an archive, use --from {path} with `restore`, \
-                 `snapshot restore` or `snapshot verify`"
-            );
-            return Err(Failure::new(Exit::Error, text));
-        }
-        // `SnapshotFile` reports a file that cannot be read.
-        let Ok(Some(encrypted)) = Encrypted::open(path) else {
-            let snapshot = SnapshotFile::find(path)?;
-            return Ok(Self { snapshot, _copy: None });
-        };
-        let identities = Identities::load(identity)?;
-        let mut copy = ScratchFile::create(scratch)?;
-        encrypted.decrypt(&identities, &mut copy).map_err(|mut failure| {
-            if failure.exit == Exit::Io {
-                failure.message = format!("{} (the temporary copy is in {})", failure.message, scratch.display());
-            }
-            failure
-        })?;
-        Ok(Self {
-            snapshot: SnapshotFile::find(&copy.path())?,
-            _copy: Some(copy),
-        })
-    }
-}
-
 /// An open age file.
 struct Encrypted {
     path: PathBuf,
@@ -148,22 +106,13 @@ impl Encrypted {
         Ok(is_encrypted(reader.fill_buf()?).then_some(Self { path, reader, bytes }))
     }
 
-    fn decrypt(self, identities: &Identities, mut to: impl io::Write) -> Result<(), Failure> {
-        let bar = bar(self.bytes, "decrypting");
-        let decrypted = identities.decrypt_stream(self.reader, &mut to, |bytes| bar.inc(bytes as u64));
-        bar.finish_and_clear();
-        let path = self.path.display();
-        decrypted.map_err(|error| match error {
-            Error::Corrupt(why) => Failure::new(Exit::Error, format!("{path} is damaged: {why}. Use another backup")),
-            Error::Storage(why) => Failure::new(Exit::Io, format!("{path}: {why}")),
-            other => Failure::new(Exit::Error, format!("{path}: {other}")),
-        })
-    }
-
     /// Decrypts into `to`, and checks the snapshot's own checksum.
     fn decrypt_and_verify(self, identities: &Identities, to: &File, to_path: &Path) -> Result<(), Failure> {
-        let path = self.path.clone();
-        self.decrypt(identities, to)?;
+        let path = self.path;
+        let decrypting = bar(self.bytes, "decrypting");
+        let decrypted = decrypt(decrypting.wrap_read(self.reader), identities, to, &path);
+        decrypting.finish_and_clear();
+        decrypted?;
         let snapshot = SnapshotFile::find(to_path)?;
         let bar = bar(snapshot.bytes(), "checking");
         let verified = snapshot.verify(|bytes| bar.inc(bytes as u64));

@@ -14,14 +14,15 @@ use host::{
     },
 };
 
-use super::{encryption::Plaintext, other_hosts::print_commands_for_other_hosts};
+use super::other_hosts::print_commands_for_other_hosts;
 use crate::{
-    args::{positional::one_file, program},
+    args::{global::Global, positional::one_file, program},
     failure::Failure,
     output::{print_line, print_note, progress::bar, timestamp},
     support::{
-        archive::{Location, Reader},
-        moved, revisions,
+        archive::{Location, Reader, runtime},
+        backup_file::Plaintext,
+        moved, past, revisions,
     },
 };
 
@@ -30,6 +31,9 @@ const NOT_WITH_BUMP_ABOVE: [&str; 2] = ["bump_revision", "mark_compacted"];
 
 const FOLLOW_REMOVED: &str = "snapshot restore no longer has --follow and --prefix. Start the destination empty, and \
     run `dipperctl follow` or `dipperctl move`, with --prefix or --from as needed. They fill it themselves";
+
+const RUNNING_CLUSTER_UNCHANGED: &str = "Warning: the cluster at --endpoints was NOT restored: this command only creates \
+    a data directory. To replace the keys of a running cluster, use `dipperctl restore`";
 
 #[derive(Debug, Args)]
 #[allow(clippy::struct_excessive_bools)] // These are independent flags.
@@ -93,7 +97,7 @@ pub struct Restore {
 }
 
 impl Restore {
-    pub fn run(self) -> Result<(), Failure> {
+    pub fn run(self, global: &Global) -> Result<(), Failure> {
         if self.follow || !self.prefix.is_empty() {
             return Err(Failure::arguments(FOLLOW_REMOVED));
         }
@@ -143,7 +147,12 @@ impl Restore {
             restored.keys,
             restored.revision,
             data_dir.display()
-        ))
+        ))?;
+        // etcd's runbooks pass the endpoints too, so this cannot be a refusal.
+        if global.has_named_endpoints() && self.data_dir.is_none() {
+            print_note(RUNNING_CLUSTER_UNCHANGED);
+        }
+        Ok(())
     }
 
     fn until(&self) -> Result<Until, Failure> {
@@ -163,7 +172,7 @@ impl Restore {
     fn requested_import(&self) -> Option<Import> {
         if let Some(amount) = self.bump_revision {
             return Some(Import {
-                bump_revision: i64::from(amount),
+                bump_revision: sufficient_bump(i64::from(amount)),
                 ..Import::default()
             });
         }
@@ -172,7 +181,7 @@ impl Restore {
 
     fn restore_file(&self, member: &NewMember<'_>, import: Import) -> Result<Imported, Failure> {
         let path = one_file(&self.args, "snapshot restore")?;
-        let plaintext = Plaintext::open(&path, &self.location.identity, member.data_dir)?;
+        let plaintext = Plaintext::open(&path, || self.location.identities(), member.data_dir)?;
         let file = &plaintext.snapshot;
         if !self.skip_hash_check {
             let bar = bar(file.bytes(), "checking");
@@ -193,10 +202,11 @@ impl Restore {
         member: &NewMember<'_>,
         requested: Option<Import>,
     ) -> Result<(Imported, String), Failure> {
-        let reader = Reader::open(&self.location)?;
+        let location = runtime()?.block_on(self.location.clone().or_holding(until))?;
+        let reader = Reader::open(&location)?;
         reader.warn_if_succeeded()?;
         let is_relative = until == Until::End || self.at.as_deref().is_some_and(timestamp::is_relative);
-        let mut target = reader.resolve(until)?;
+        let mut target = past::resolve(&reader, location.from.as_deref().unwrap_or_default(), until)?;
         if until == Until::End && member.members.len() > 1 {
             // All hosts must also start from the same snapshot, so this one uses the flag that it prints for the others.
             until = target.pinned();
@@ -245,4 +255,25 @@ impl Restore {
         };
         initial_cluster::with_ids(members, &self.name, &self.initial_cluster_token)
     }
+}
+
+/// Returns the raise for `--bump-revision amount`. A runbook for etcd may derive the amount from the Raft index, as
+/// OpenShift's does, but one of Dipper's log entries holds many revisions.
+fn sufficient_bump(amount: i64) -> i64 {
+    const WHY: &str = "Dipper's revision can be far above its Raft index";
+    if !(1..Import::STEP).contains(&amount) {
+        return amount;
+    }
+    if program::etcd_name().is_some() {
+        print_note(&format!(
+            "Raising the revision by {} instead of {amount}, because {WHY}",
+            Import::STEP
+        ));
+        return Import::STEP;
+    }
+    print_note(&format!(
+        "Warning: revisions repeat unless clients have seen fewer than {amount} since the snapshot. Take that number \
+         from revisions: {WHY}"
+    ));
+    amount
 }

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use archive::{Identities, Recipients};
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use bytes::Bytes;
 use clap::{Args, Subcommand};
@@ -21,7 +22,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     archive::{List, Verify},
-    encryption::{Decrypt, Keygen, Plaintext},
+    encryption::{Decrypt, Keygen},
     offline,
     offline_restore::Restore,
 };
@@ -29,7 +30,7 @@ use crate::{
     args::{global::Global, positional::one_file},
     failure::{Exit, Failure},
     output::{Format, json, print_line, print_note, progress::bar},
-    support::{member_clients::cause, moved, obstacles},
+    support::{backup_file::Plaintext, member_clients::cause, moved, obstacles},
 };
 
 /// Time that `snapshot save` waits for a member to confirm a quorum. It covers a leader election.
@@ -94,7 +95,7 @@ impl Snapshot {
     pub fn run_offline(self, global: &Global) -> Result<(), Failure> {
         match self {
             Self::Status(status) => status.run(global),
-            Self::Restore(restore) => restore.run(),
+            Self::Restore(restore) => restore.run(global),
             Self::List(list) => list.run(global),
             Self::Verify(verify) => verify.run(global),
             Self::Keygen(keygen) => keygen.run(),
@@ -116,7 +117,7 @@ impl Snapshot {
 impl Save {
     async fn run(self, global: &Global) -> Result<(), Failure> {
         let path = one_file(&self.args, "snapshot save")?;
-        let version = save(global, &path).await?;
+        let version = save(global, &path, None).await?;
         print_line(&format!("Snapshot saved at {}", path.display()))?;
         let client = global.client()?;
         moved::print_for_snapshot(&client).await;
@@ -128,7 +129,7 @@ impl Save {
 }
 
 /// Returns the server's version. Without a quorum or after a move, it keeps the snapshot beside `path` and fails.
-pub async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
+pub async fn save(global: &Global, path: &Path, recipients: Option<&Recipients>) -> Result<String, Failure> {
     let failed = |error: io::Error| Failure::new(Exit::Io, format!("{}: {error}", path.display()));
     let interrupted = |error: Error| Failure::new(Exit::Interrupted, Failure::from(error).message);
     let mut file = NewFile::create(path).map_err(failed)?;
@@ -151,12 +152,14 @@ pub async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
     };
     let mut snapshot = snapshot.map_err(interrupted)?;
     let bar = bar(0, "saving");
+    let mut encryptor = recipients.map(Recipients::encryptor);
     let (mut checksum, mut last) = (Context::new(&SHA256), Bytes::new());
     while let Some(chunk) = timeout(time_left(), snapshot.next()).await.map_err(too_slow)? {
         // The last message holds only the checksum, so each message is hashed when the next one arrives.
         checksum.update(&last);
         last = chunk.map_err(interrupted)?;
-        file.write_all(&last).map_err(failed)?;
+        let encrypted = encryptor.as_mut().map(|encryptor| encryptor.update(&last));
+        file.write_all(encrypted.as_ref().unwrap_or(&last)).map_err(failed)?;
         bar.inc(last.len() as u64);
         bar.set_length(bar.position() + snapshot.bytes_left().unwrap_or(0));
     }
@@ -164,6 +167,9 @@ pub async fn save(global: &Global, path: &Path) -> Result<String, Failure> {
     if last.len() != SHA256_OUTPUT_LEN || checksum.finish().as_ref() != last {
         let text = "the snapshot was corrupted in transit (checksum mismatch). Save it again";
         return Err(Failure::new(Exit::Interrupted, text));
+    }
+    if let Some(encryptor) = encryptor {
+        file.write_all(&encryptor.finish()).map_err(failed)?;
     }
     // A move may also have closed the cluster between the first check and the snapshot.
     if no_quorum.is_none() && !was_moved && !obstacles::is_moved(&client).await {
@@ -262,7 +268,7 @@ impl FileArgument {
     fn run(self, global: &Global) -> Result<(), Failure> {
         let path = one_file(&self.args, "snapshot status")?;
         let output = global.output()?.require(Format::EXCEPT_PROTOBUF)?;
-        let plaintext = Plaintext::open(&path, &self.identity, &std::env::temp_dir())?;
+        let plaintext = Plaintext::open(&path, || Ok(Identities::load(&self.identity)?), &std::env::temp_dir())?;
         let file = &plaintext.snapshot;
         let bar = bar(file.bytes(), "reading");
         let status = file

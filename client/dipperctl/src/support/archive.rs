@@ -16,19 +16,17 @@ use archive::{
 use clap::Args;
 use host::{
     Cause, ClusterId, StartError,
-    snapshots::{Import, Imported, restore::NewMember},
-};
-use host::{
-    resources::disks::free_bytes,
-    snapshots::{SnapshotFile, restore},
+    snapshots::{
+        Import, Imported, SnapshotFile,
+        restore::{self, NewMember},
+    },
 };
 use indicatif::ProgressFinish;
 use kv::{RocksEngine, RocksOptions, Store, StoreOptions, View};
 use proto::node::{ArchivedEntry, Place};
-use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
-use super::interrupts::remove_on_interrupt;
+use super::scratch::ScratchDirectory;
 use crate::{
     failure::{Exit, Failure},
     output::{print_note, progress::bar, timestamp},
@@ -55,7 +53,7 @@ pub struct Location {
 }
 
 impl Location {
-    fn identities(&self) -> Result<Identities, Failure> {
+    pub fn identities(&self) -> Result<Identities, Failure> {
         if let Some(identities) = self.identities.get() {
             return Ok(identities.clone());
         }
@@ -69,6 +67,33 @@ impl Location {
             cluster: None,
             ..self.clone()
         }
+    }
+
+    /// Selects the timeline that holds the time of `until`, if only one with data does and `--cluster` is not given.
+    pub async fn or_holding(mut self, until: Until) -> Result<Self, Failure> {
+        let (Some(location), None, Until::Time(time_ms)) = (&self.from, &self.cluster, until) else {
+            return Ok(self);
+        };
+        let timelines = open(location)?.timelines().await?;
+        if timelines.len() <= 1 {
+            return Ok(self);
+        }
+        let mut holders = Vec::new();
+        for timeline in timelines {
+            let timeline = timeline.with_identities(self.identities()?);
+            match timeline.resolve(until).await {
+                Ok(_) if timeline.highest_revision().await? > 1 => holders.push(timeline.id()),
+                Ok(_) | Err(Error::Missing(_)) => {}
+                // This timeline may hold the time, so no other is chosen for it.
+                Err(_) => return Ok(self),
+            }
+        }
+        if let [id] = holders[..] {
+            let time = timestamp::format(time_ms);
+            print_note(&format!("Using --cluster {id:016x}, the timeline that holds {time}"));
+            self.cluster = Some(format!("{id:016x}"));
+        }
+        Ok(self)
     }
 
     /// Selects the latest of several timelines, unless `--cluster` is given or their order is in doubt.
@@ -137,26 +162,28 @@ pub struct Scratch {
     pub store: Store<RocksEngine>,
     /// The position of the state's last change in its archive. It is 0 for a snapshot file.
     pub place: Place,
-    _directory: TempDir,
+    _directory: ScratchDirectory,
 }
 
 impl Scratch {
     /// Imports a snapshot into a new directory below `parent`, or below the system's temporary directory. Must be called
     /// outside an async task.
     pub fn of_snapshot(file: &SnapshotFile, parent: Option<&Path>) -> Result<Self, Failure> {
-        let directory = scratch_directory(parent)?;
-        if let Some(free) = free_bytes(directory.path()).filter(|free| *free < file.bytes() / 4 * 5) {
-            let text = format!(
-                "{} has {} free, which is too little to read a snapshot of {}. Choose another disk with --scratch-dir",
-                directory.path().parent().unwrap_or(directory.path()).display(),
-                display::bytes(free),
-                display::bytes(file.bytes())
-            );
-            return Err(Failure::new(Exit::Io, text));
-        }
+        let directory = ScratchDirectory::create(parent, store_bytes(file.bytes()))?;
         let engine = RocksEngine::open(&directory.path().join("state"), &scratch_options())?;
         let bar = bar(file.bytes(), "reading").with_finish(ProgressFinish::AndClear);
         restore::import(&engine, &file.open()?, |bytes| bar.inc(bytes as u64))?;
+        Ok(Self {
+            store: Store::open(engine, StoreOptions::default()),
+            place: Place::default(),
+            _directory: directory,
+        })
+    }
+
+    /// Returns the state of a new cluster. Must be called outside an async task.
+    pub fn empty(parent: Option<&Path>) -> Result<Self, Failure> {
+        let directory = ScratchDirectory::create(parent, 0)?;
+        let engine = RocksEngine::open(&directory.path().join("state"), &scratch_options())?;
         Ok(Self {
             store: Store::open(engine, StoreOptions::default()),
             place: Place::default(),
@@ -186,6 +213,11 @@ impl Reader {
 
     pub fn id(&self) -> u64 {
         self.timeline.id()
+    }
+
+    /// Runs `work` on the timeline.
+    pub fn with<T>(&self, work: impl AsyncFnOnce(&Timeline) -> T) -> T {
+        self.runtime.block_on(work(&self.timeline))
     }
 
     /// Warns if a cluster with this timeline's ID has since started another timeline, as it may after a recovery.
@@ -317,7 +349,13 @@ impl Reader {
 
     /// Rebuilds the state at `target` in a new directory below `scratch`, or below the system's temporary directory.
     pub fn state_at(&self, target: &Target, scratch: Option<&Path>) -> Result<Scratch, Failure> {
-        let (directory, progress) = (scratch_directory(scratch)?, show_progress());
+        let snapshots = self.runtime.block_on(self.timeline.snapshots())?;
+        let base = snapshots
+            .iter()
+            .rfind(|base| base.position().revision <= target.revision);
+        // The snapshot is downloaded first.
+        let bytes = base.map_or(0, |base| base.bytes() + store_bytes(base.bytes()));
+        let (directory, progress) = (ScratchDirectory::create(scratch, bytes)?, show_progress());
         let engine = RocksEngine::open(&directory.path().join("state"), &scratch_options())?;
         let rebuild = self.timeline.rebuild(target, engine, directory.path(), &progress);
         let (store, place) = self.runtime.block_on(rebuild)?;
@@ -330,7 +368,7 @@ impl Reader {
 
     /// Restores the timeline below `scratch`, or below the system's temporary directory, and reports what it lacks.
     pub fn verify(&self, scope: Scope, scratch: Option<&Path>) -> Result<Verification, Failure> {
-        let (directory, progress) = (scratch_directory(scratch)?, show_progress());
+        let (directory, progress) = (ScratchDirectory::create(scratch, 0)?, show_progress());
         let new_engine = || {
             let state = tempfile::tempdir_in(directory.path()).map_err(|error| {
                 Error::Storage(format!(
@@ -374,21 +412,9 @@ fn scratch_options() -> RocksOptions {
     }
 }
 
-/// Creates a temporary directory that only this user can read. SIGINT and SIGTERM remove it too.
-pub fn scratch_directory(parent: Option<&Path>) -> Result<TempDir, Failure> {
-    use std::os::unix::fs::PermissionsExt as _;
-    let parent = parent.map_or_else(std::env::temp_dir, Path::to_owned);
-    let mut builder = tempfile::Builder::new();
-    builder
-        .prefix("dipper-")
-        .permissions(std::fs::Permissions::from_mode(0o700));
-    let failed = |error| {
-        Failure::new(
-            Exit::Io,
-            format!("cannot create a directory in {}: {error}", parent.display()),
-        )
-    };
-    remove_on_interrupt(|| builder.tempdir_in(&parent).map_err(failed))
+/// Returns the disk space for the state in a snapshot of `bytes`. Compactions need some more than the state.
+fn store_bytes(bytes: u64) -> u64 {
+    bytes / 4 * 5
 }
 
 /// Returns a callback that draws a progress bar until it is dropped.

@@ -2,6 +2,7 @@
 //! handling.
 
 pub mod archive;
+pub mod backup_file;
 pub mod clock_check;
 pub mod confirmation;
 pub mod endpoints;
@@ -13,3 +14,4 @@ pub mod moved;
 pub mod obstacles;
 pub mod past;
 pub mod revisions;
+pub mod scratch;

@@ -96,7 +96,7 @@ pub async fn find(
     let from = location.from.clone().unwrap_or_default();
     with_archive(location, live, move |reader| {
         let target = match moment {
-            Moment::Time(ms) => resolve_time(reader, &from, ms)?,
+            Moment::Time(ms) => resolve(reader, &from, Until::Time(ms))?,
             Moment::Revision(revision) => reader.resolve_keys(revision)?,
         };
         print_understood(moment, target.revision, "the archive");
@@ -108,11 +108,11 @@ pub async fn find(
     .await
 }
 
-/// Resolves a time in the archive. A failure shows the time as understood, and names an earlier timeline that has it.
-fn resolve_time(reader: &Reader, from: &str, time_ms: u64) -> Result<Target, Failure> {
-    let failure = match reader.resolve(Until::Time(time_ms)) {
-        Ok(target) => return Ok(target),
-        Err(failure) => failure,
+/// Resolves `until` in the archive. The failure for a time shows it as understood, and names an earlier timeline that has it.
+pub fn resolve(reader: &Reader, from: &str, until: Until) -> Result<Target, Failure> {
+    let (failure, time_ms) = match (reader.resolve(until), until) {
+        (Err(failure), Until::Time(time_ms)) => (failure, time_ms),
+        (resolved, _) => return resolved,
     };
     let advice = match runtime()?.block_on(predecessor_at(from, reader.id(), time_ms)) {
         Ok(Some(id)) => format!(". Timeline {id:016x} began before that time; read it with --cluster {id:016x}"),

@@ -243,7 +243,7 @@ async fn plan_of_a_restore_counts_a_prefix_that_has_returned() {
     let plan = output(
         &source,
         &format!(
-            "restore {file} --dry-run --undo-dir {}",
+            "restore {file} --dry-run --skip-check=moved --undo-dir {}",
             source.cluster.directory().display()
         ),
         "",

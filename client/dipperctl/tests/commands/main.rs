@@ -39,6 +39,8 @@ mod recover;
 mod replace;
 mod restore;
 mod restore_directory;
+mod restore_input;
+mod restore_plan;
 mod restore_seeds;
 mod restore_status;
 mod spellings;

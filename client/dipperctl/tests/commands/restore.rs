@@ -25,7 +25,7 @@ use super::{
     members::{DIPPERCTL, dipperctl, refusal, wait_for_async},
 };
 
-const STEP: i64 = 1_000_000_000;
+pub const STEP: i64 = 1_000_000_000;
 
 /// A cluster with a directory for its files.
 pub struct Site {
@@ -54,11 +54,11 @@ impl Site {
     }
 
     /// Runs `run` with the endpoints and `args`.
-    fn call(&self, run: fn(&[&str]) -> String, args: &[&str]) -> String {
+    pub fn call(&self, run: fn(&[&str]) -> String, args: &[&str]) -> String {
         run(&[&["--endpoints", &self.cluster.endpoints()], args].concat())
     }
 
-    fn restore(&self, run: fn(&[&str]) -> String, args: &[&str]) -> String {
+    pub fn restore(&self, run: fn(&[&str]) -> String, args: &[&str]) -> String {
         let undo = self.path("undo");
         self.call(run, &[&["restore", "--yes", "--undo-dir", &undo], args].concat())
     }
@@ -98,7 +98,7 @@ pub fn printed_command<'a>(output: &'a str, heading: &str) -> Vec<&'a str> {
     rest.lines().nth(1).unwrap().split_whitespace().skip(1).collect()
 }
 
-fn go_back(site: &Site, output: &str) {
+pub fn go_back(site: &Site, output: &str) {
     let undo = site.path("undo");
     dipperctl(
         &[

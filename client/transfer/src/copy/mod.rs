@@ -22,7 +22,7 @@ pub mod leases;
 mod limits;
 pub mod link;
 mod moves_of_source;
-mod pages;
+pub mod pages;
 mod request_size;
 mod rounds;
 mod spool;

@@ -1,8 +1,8 @@
 //! Replaces the keys and leases of a running cluster with those of a backup.
 //!
 //! ```text
-//!   close --> way back --> clear --> load --> open
-//!   |-- can be abandoned --|  |-- must be finished --|
+//!   close --> largest request --> way back --> clear --> load --> open
+//!   |----------- can be abandoned ----------|  |-- must be finished --|
 //! ```
 
 mod steps;
@@ -98,12 +98,18 @@ pub async fn replace(
     secure: impl AsyncFnOnce(&Filling) -> Result<String, Failure>,
     announce: impl FnOnce(&str),
 ) -> Result<Restored, Failure> {
+    let backup = Arc::clone(&replacement.backup);
+    let load_bytes_max = spawn_blocking(move || backup.load_bytes_max()).await;
+    let load_bytes_max = load_bytes_max.expect("reading the scratch store does not panic");
     let closed_at = Instant::now();
     filling.close().await?;
     let revision = filling.closed.header.unwrap_or_default().revision;
     report::note(&format!("Closed the cluster to writes at revision {revision}"));
     let loads = Box::pin(loads(filling.client(), Arc::clone(&replacement.backup)));
-    let prepare = async { tokio::try_join!(Box::pin(secure(filling)), loads) };
+    let prepare = async {
+        Box::pin(filling.check_arrival(load_bytes_max)).await?;
+        tokio::try_join!(Box::pin(secure(filling)), loads)
+    };
     let (way_back, loads) = filling.keep_closed(prepare).await?;
     announce(&way_back);
     let cleared_at = Instant::now();

@@ -18,6 +18,7 @@ use dipper_client::{
 };
 use futures_util::{StreamExt, TryStreamExt};
 use kv::{RocksEngine, backup::Loads};
+use proto::Reason;
 use tokio::{sync::mpsc, task::spawn_blocking, time::sleep};
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -40,6 +41,9 @@ const LOADS_IN_FLIGHT: usize = 4;
 /// How long a load waits for the members to free the old keys' space.
 const SPACE_AWAITED: Duration = Duration::from_mins(2);
 const SPACE_POLL_EVERY: Duration = Duration::from_millis(500);
+/// Attempts to send the largest step, and the time for each. A member refuses it until it has applied the close.
+const ARRIVAL_ATTEMPTS: usize = 4;
+const ARRIVAL_AWAITED: Duration = Duration::from_secs(20);
 /// Maximum number of users or roles in one step.
 const USERS_PER_STEP: usize = 256;
 
@@ -162,6 +166,40 @@ impl Filling {
     pub async fn abandon(&self) -> Result<(), Error> {
         let request = self.request(Step::Abandon(true));
         self.client.restore_step(&request).await.map(drop)
+    }
+
+    /// Fails unless a step of `bytes` reaches the closed cluster, through any proxy and within the members' limit. The
+    /// step belongs to no restore, so it changes nothing.
+    pub async fn check_arrival(&self, bytes: usize) -> Result<(), Failure> {
+        let padding = RestoreClear {
+            from_key: vec![0; bytes].into(),
+            ..RestoreClear::default()
+        };
+        let request = RestoreStep {
+            id: (!self.id).max(1),
+            step: Some(Step::Clear(padding)),
+        };
+        let client = self.client.with_deadline(self.client.deadline().max(ARRIVAL_AWAITED));
+        let mut failures = 0;
+        loop {
+            match client.restore_step(&request).await {
+                Err(error) if error.reason() != Some(Reason::RestoreEnded) => {
+                    // An outage is waited for here, so only the size can make every attempt fail.
+                    self.heartbeat().await?;
+                    failures += 1;
+                    if failures == ARRIVAL_ATTEMPTS {
+                        return Err(Failure::refused(format!(
+                            "the backup needs requests of {}, which do not reach the cluster: {error}. Raise the \
+                             request size limit of any proxy, such as nginx's client_max_body_size, and the members' \
+                             --max-request-bytes",
+                            display::bytes(bytes as u64)
+                        )));
+                    }
+                    sleep(SPACE_POLL_EVERY).await;
+                }
+                _ => return Ok(()),
+            }
+        }
     }
 
     /// Discards the history, continues at `revision`, and deletes all keys.

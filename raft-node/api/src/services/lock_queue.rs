@@ -34,10 +34,11 @@ use crate::{
         request::Head,
     },
 };
+use ::kv::Principal;
 use bytes::Bytes;
 use dipper_watch::{Registration, Stream, watch_bytes};
 use proto::{
-    Error, KeyRange,
+    Code, Error, KeyRange,
     etcdserverpb::{
         Compare, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp,
         ResponseHeader, TxnRequest, TxnResponse,
@@ -49,12 +50,13 @@ use proto::{
     mvccpb::KeyValue,
 };
 use std::{sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// TTL in seconds of the lease that the server grants when a request specifies no lease, as in etcd. The server renews
 /// this lease while the call waits.
 const LEASE_TTL: i64 = 60;
 const RENEW_EVERY: Duration = Duration::from_secs(LEASE_TTL as u64 / 3);
+const WITHDRAW_RETRY_EVERY: Duration = Duration::from_secs(1);
 /// Copies of a name that a call causes. Its transaction has 3, and is encoded for the log and decoded again.
 const NAME_COPIES: usize = 9;
 
@@ -324,10 +326,27 @@ impl<M: Member> Cleanup<M> {
 impl<M: Member> Drop for Cleanup<M> {
     fn drop(&mut self) {
         if let Some((queue, entry)) = self.0.take().map(|armed| *armed) {
-            // If the deletion fails, the key is deleted when its lease expires or is revoked.
-            tokio::spawn(
-                async move { drop(kv::txn(&*queue.member, withdrawal(&entry), &queue.request_caller()).await) },
-            );
+            tokio::spawn(withdraw(queue, entry));
+        }
+    }
+}
+
+/// Deletes an abandoned entry, and waits for as long as the cluster has no leader or is closed. After any other failure,
+/// the key is deleted when its lease expires or is revoked.
+async fn withdraw<M: Member>(mut queue: LockQueue<M>, entry: Entry) {
+    loop {
+        match kv::txn(&*queue.member, withdrawal(&entry), &queue.request_caller()).await {
+            Err(error) if error.code() == Code::Unavailable => {}
+            // The call may have failed because its login has ended. It was allowed to write this key.
+            Err(_) if queue.caller.principal != Principal::MEMBER => {
+                queue.caller.principal = Principal::MEMBER;
+                continue;
+            }
+            _ => return,
+        }
+        tokio::select! {
+            () = sleep(WITHDRAW_RETRY_EVERY) => {}
+            () = queue.member.lifecycle().closed() => return,
         }
     }
 }

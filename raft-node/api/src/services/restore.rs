@@ -72,6 +72,7 @@ pub(crate) async fn status<M: Admin>(
         cluster_version: view.membership().version,
         leases_max: member.limits().memory.leases_max() as u64,
         disk_headroom_bytes: member.disk_headroom_bytes(),
+        backup_recipients: member.backup_recipients().to_owned(),
         ..RestoreStatusResponse::default()
     };
     if request.copies_users {

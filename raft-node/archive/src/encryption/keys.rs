@@ -123,15 +123,22 @@ impl PartialEq for Recipients {
 
 impl Eq for Recipients {}
 
+/// Writes the keys as [`Recipients::parse`] reads them.
+impl fmt::Display for Recipients {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0.keys().map(String::as_str).collect::<Vec<_>>().join(","))
+    }
+}
+
 impl fmt::Debug for Recipients {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_set().entries(self.0.keys()).finish()
     }
 }
 
-/// The private keys that backups are decrypted with. The default has none.
+/// The private keys that backups are decrypted with, each after its public key. The default has none.
 #[derive(Clone, Default)]
-pub struct Identities(Vec<PrivateKey>);
+pub struct Identities(Vec<(String, PrivateKey)>);
 
 impl Identities {
     /// Reads identity files as `age-keygen` writes them. A file may hold several keys.
@@ -155,6 +162,16 @@ impl Identities {
     /// Returns whether there is no key.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// Returns the public key of the first private key.
+    pub fn recipients(&self) -> Option<Recipients> {
+        Recipients::parse(&self.0.first()?.0).ok()
+    }
+
+    /// Returns whether a key decrypts the files of `recipients`.
+    pub fn opens(&self, recipients: &Recipients) -> bool {
+        self.0.iter().any(|(public, _)| recipients.0.contains_key(public))
     }
 
     pub(super) fn parse(text: &str) -> Result<Self, String> {
@@ -186,7 +203,7 @@ impl Identities {
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = &dyn age::Identity> {
-        self.0.iter().map(|key| &**key as &dyn age::Identity)
+        self.0.iter().map(|(_, key)| &**key as &dyn age::Identity)
     }
 }
 
@@ -253,11 +270,13 @@ fn allows_key_exchange(key: &str) -> bool {
         .is_ok_and(|own| agreement::agree(&own, peer, (), |_| Ok(())).is_ok())
 }
 
-fn parse_private_key(word: &str) -> Option<PrivateKey> {
+/// Returns the public key and the private key.
+fn parse_private_key(word: &str) -> Option<(String, PrivateKey)> {
     if let Ok(key) = word.parse::<pq::Identity>() {
-        return Some(Arc::new(key));
+        return Some((key.to_public().to_string(), Arc::new(key)));
     }
-    Some(Arc::new(word.parse::<x25519::Identity>().ok()?))
+    let key = word.parse::<x25519::Identity>().ok()?;
+    Some((key.to_public().to_string(), Arc::new(key)))
 }
 
 fn contains_private_key(text: &str) -> bool {

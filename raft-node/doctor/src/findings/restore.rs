@@ -60,7 +60,8 @@ fn awaited() -> Finding {
         .steps([Fix::Restore("--from LOCATION".to_owned())])
         .step("Or restore a snapshot:")
         .steps([Fix::Restore("FILE".to_owned())])
-        .step("For an empty cluster, stop all members, delete their data, and start them with neither cause.")
+        .step("Or open it without keys:")
+        .steps([Fix::Restore("--empty".to_owned())])
 }
 
 fn filling(restore: &Restore) -> Finding {

@@ -21,6 +21,8 @@ const READ_BYTES: usize = 1 << 20;
 #[derive(Clone, Debug)]
 pub struct SnapshotFile {
     path: PathBuf,
+    /// The path in messages.
+    name: PathBuf,
     /// Size without the checksum.
     bytes: u64,
     has_checksum: bool,
@@ -36,6 +38,7 @@ impl SnapshotFile {
         let has_checksum = bytes % SECTOR_BYTES == CHECKSUM_BYTES as u64;
         Ok(Self {
             path: path.to_owned(),
+            name: path.to_owned(),
             bytes: if has_checksum {
                 bytes - CHECKSUM_BYTES as u64
             } else {
@@ -43,6 +46,15 @@ impl SnapshotFile {
             },
             has_checksum,
         })
+    }
+
+    /// Makes messages name `original`, of which this file is a temporary copy.
+    #[must_use]
+    pub fn named(self, original: &Path) -> Self {
+        Self {
+            name: original.to_owned(),
+            ..self
+        }
     }
 
     /// Returns the size of the database, without the checksum.
@@ -57,10 +69,10 @@ impl SnapshotFile {
             return Err(FileError::Damaged(format!(
                 "snapshot missing hash but --skip-hash-check=false: {} is truncated, or was copied from a running \
                  etcd's database",
-                self.path.display()
+                self.name.display()
             )));
         }
-        let refused = |error: io::Error| FileError::refused(&self.path, "reading it", &error);
+        let refused = |error: io::Error| FileError::refused(&self.name, "reading it", &error);
         let mut file = File::open(&self.path).map_err(refused)?;
         let mut sum = Context::new(&SHA256);
         let mut buffer = vec![0; READ_BYTES];
@@ -83,7 +95,7 @@ impl SnapshotFile {
             "expected sha256 {}, got {}: {} has changed since it was saved",
             hex::encode(expected),
             hex::encode(found),
-            self.path.display()
+            self.name.display()
         )))
     }
 

@@ -232,6 +232,10 @@ impl Admin for Service {
         self.space.disk_headroom.borrow().map(|headroom| headroom.bytes)
     }
 
+    fn backup_recipients(&self) -> &str {
+        &self.backup_recipients
+    }
+
     async fn check_archive(&self, deadline: Instant) -> Option<ArchiveCheck> {
         let progress = &self.metrics.archive_progress;
         Some(archive::check(&self.node, self.recovery.archive()?, progress, deadline).await)

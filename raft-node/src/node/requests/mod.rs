@@ -39,4 +39,6 @@ pub struct Service {
     pub passwords: Arc<Passwords>,
     /// Whether `--initial-root-password-file` is set.
     pub has_root_password: bool,
+    /// The public keys of `--backup-recipients`, or empty.
+    pub backup_recipients: String,
 }

@@ -11,8 +11,8 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time that `--check` waits for the storage.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Refuses a storage that can never work. Any other failure is only logged, because the cluster must not depend on its
-/// backup storage to start.
+/// Refuses a storage that can never work. Any other failure is only logged, because a member with data must not depend on
+/// its backup storage to start.
 pub fn probe_at_startup(archive: &Archive, logger: &Logger) -> Result<(), StartError> {
     for problem in archive.warnings() {
         warn!(logger, "check the settings of the backup storage"; "problem" => %problem);
@@ -38,9 +38,18 @@ pub fn check(archive: &Archive) -> Result<String, StartError> {
 }
 
 fn probe(archive: &Archive, timeout: Duration) -> Result<(), Error> {
+    within(archive, timeout, archive.probe())
+}
+
+/// Runs `work` on `archive` outside a runtime.
+pub(super) fn within<T>(
+    archive: &Archive,
+    timeout: Duration,
+    work: impl Future<Output = Result<T, Error>>,
+) -> Result<T, Error> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
     let runtime = runtime.map_err(|error| Error::Storage(format!("cannot start a runtime: {error}")))?;
-    let result = runtime.block_on(async { tokio::time::timeout(timeout, archive.probe()).await });
+    let result = runtime.block_on(async { tokio::time::timeout(timeout, work).await });
     result.unwrap_or_else(|_| {
         Err(Error::Storage(format!(
             "{} did not respond within {} s. Check the endpoint and the credentials, or the mount",

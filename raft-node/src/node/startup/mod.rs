@@ -2,6 +2,7 @@
 
 pub mod archive_storage;
 pub mod check;
+mod founding;
 mod full_disk;
 pub mod joining;
 pub mod listen;
@@ -127,6 +128,7 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
     if !is_forced && config.auto_dir().phase() == Phase::Emptied {
         return Err(tasks::former_peers::refusal("a former peer, before this start"));
     }
+    founding::close_beside_archive(config, &credentials, logger)?;
     let space_wait = SpaceWait::default();
     let paused = PausedStart {
         directories: config.directories().cloned().collect(),
@@ -421,6 +423,7 @@ impl Core {
             tokens: Tokens::new(&config.auth_token, config.auth_token_ttl)?,
             passwords: Arc::new(passwords),
             has_root_password: config.initial_root_password.is_some(),
+            backup_recipients: (config.backup_recipients.as_ref()).map_or_default(archive::Recipients::to_string),
             node,
             lifecycle,
             space,

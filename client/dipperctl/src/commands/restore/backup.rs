@@ -1,31 +1,39 @@
 //! Reads the backup of a restore into scratch space, which also proves that it is whole.
 
-use std::path::{Path, PathBuf, absolute};
+use std::{
+    path::{Path, PathBuf, absolute},
+    time::UNIX_EPOCH,
+};
 
 use archive::{Archive, Until};
 use clap::{ArgGroup, Args};
 use display::quote;
+use kv::Auth;
 use tokio::task::spawn_blocking;
 
+use super::origin::{Cluster, Origin};
 use crate::{
-    commands::encryption::Plaintext,
     failure::Failure,
     output::{print_note, progress::bar, timestamp},
     support::{
         archive::{Location, Reader, Scratch, open},
-        past::with_archive,
+        backup_file::Plaintext,
+        past::{self, with_archive},
     },
 };
 
 /// The flags that select a backup.
 #[derive(Clone, Debug, Args)]
-#[command(group(ArgGroup::new("backup").required(true).args(["file", "from"])))]
-#[command(group(ArgGroup::new("moment").args(["at", "revision", "log_index"]).conflicts_with("file")))]
+#[command(group(ArgGroup::new("backup").required(true).args(["file", "from", "empty"])))]
+#[command(group(ArgGroup::new("moment").args(["at", "revision", "log_index"]).conflicts_with_all(["file", "empty"])))]
 pub struct Selection {
-    /// A snapshot of Dipper or etcd, or an encrypted backup
+    /// A snapshot of Dipper or etcd, which may be encrypted, in gzip or in zip; - is standard input
     file: Option<PathBuf>,
     #[command(flatten)]
     pub location: Location,
+    /// Open a new cluster that awaits a restore, without any keys
+    #[arg(long)]
+    pub empty: bool,
     /// With --from: restore to this time, such as "10m ago" or "2026-12-20 10:00:00Z" (UTC unless a zone is given)
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     at: Option<String>,
@@ -40,7 +48,7 @@ pub struct Selection {
     skip_hash_check: bool,
     /// Directory for a temporary copy of the backup's data [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
-    scratch_dir: Option<PathBuf>,
+    pub scratch_dir: Option<PathBuf>,
 }
 
 /// A backup that has been read.
@@ -48,10 +56,22 @@ pub struct Backup {
     pub state: Scratch,
     /// The arguments of `restore` that select this state again at any time and from any directory, quoted for a shell.
     pub arguments: String,
-    /// Unix time in milliseconds of the state, if the backup records it.
-    pub time_ms: Option<u64>,
+    pub origin: Origin,
+    /// The time of the state, as the end of a sentence, or empty.
+    pub time: String,
     /// The highest revision in the file, or in any timeline of the archive.
     pub highest_revision: i64,
+    /// The users at the end of the timeline, if they were requested and the state is an earlier one.
+    pub latest_users: Option<Auth>,
+}
+
+/// The cluster for which a backup is read.
+#[derive(Clone, Debug)]
+pub struct Purpose {
+    pub cluster: Cluster,
+    /// Whether to refuse a point in an archive before authentication was enabled.
+    pub needs_auth: bool,
+    pub needs_latest_users: bool,
 }
 
 impl Selection {
@@ -60,20 +80,20 @@ impl Selection {
         self.until().map(drop)
     }
 
-    /// Reads the backup for the cluster `cluster_id`. With `needs_auth`, refuses a point in an archive before
-    /// authentication was enabled.
-    pub async fn read(&self, cluster_id: u64, needs_auth: bool) -> Result<Backup, Failure> {
-        let mut selection = self.clone();
-        if let Some(path) = self.file.clone() {
-            let read = spawn_blocking(move || selection.read_file(&path));
+    pub async fn read(&self, purpose: Purpose) -> Result<Backup, Failure> {
+        let selection = self.clone();
+        if self.location.from.is_none() {
+            let read = spawn_blocking(move || match &selection.file {
+                Some(path) => selection.read_file(path, &purpose.cluster),
+                None => selection.nothing(),
+            });
             return read.await.expect("reading a snapshot does not panic");
         }
-        selection.location = choose_timeline(selection.location, cluster_id).await?;
-        let location = selection.location.clone();
-        with_archive(&location, None, move |reader| {
-            selection.read_archive(reader, needs_auth)
-        })
-        .await
+        let until = self.until()?;
+        let location = self.location.clone().or_holding(until).await?;
+        let location = choose_timeline(location, purpose.cluster.id).await?;
+        let read = move |reader: &Reader| selection.read_archive(reader, until, &purpose);
+        with_archive(&location, None, read).await
     }
 
     fn until(&self) -> Result<Until, Failure> {
@@ -84,11 +104,27 @@ impl Selection {
         })
     }
 
-    fn read_file(&self, path: &Path) -> Result<Backup, Failure> {
+    fn nothing(&self) -> Result<Backup, Failure> {
+        Ok(Backup {
+            state: Scratch::empty(self.scratch_dir.as_deref())?,
+            arguments: "--empty".to_owned(),
+            origin: Origin::default(),
+            time: String::new(),
+            highest_revision: 0,
+            latest_users: None,
+        })
+    }
+
+    fn read_file(&self, path: &Path, cluster: &Cluster) -> Result<Backup, Failure> {
         let scratch = self.scratch_dir.clone().unwrap_or_else(std::env::temp_dir);
-        let plaintext = Plaintext::open(path, &self.location.identity, &scratch)?;
+        let plaintext = Plaintext::open(path, || self.location.identities(), &scratch)?;
         let file = &plaintext.snapshot;
-        let mut arguments = quoted_path(path)? + &identity_arguments(&self.location)?;
+        let mut arguments = if path == "-" {
+            "-".to_owned()
+        } else {
+            quoted_path(path)?
+        };
+        arguments += &identity_arguments(&self.location)?;
         if self.skip_hash_check {
             arguments += " --skip-hash-check";
         } else {
@@ -98,22 +134,28 @@ impl Selection {
             checked?;
         }
         let state = Scratch::of_snapshot(file, Some(&scratch))?;
+        let metadata = path.metadata().ok().filter(std::fs::Metadata::is_file);
+        let modified = metadata.and_then(|file| file.modified().ok()?.duration_since(UNIX_EPOCH).ok());
+        let modified = modified.map(|time| timestamp::format(time.as_millis() as u64));
         Ok(Backup {
             highest_revision: state.view().revision(),
             state,
             arguments,
-            time_ms: None,
+            origin: Origin::of_file(file, cluster)?,
+            time: modified.map_or_default(|time| format!(", in a file of {time}")),
+            latest_users: None,
         })
     }
 
-    fn read_archive(&self, reader: &Reader, needs_auth: bool) -> Result<Backup, Failure> {
+    fn read_archive(&self, reader: &Reader, until: Until, purpose: &Purpose) -> Result<Backup, Failure> {
         reader.warn_if_succeeded()?;
-        let until = self.until()?;
-        let target = reader.resolve(until)?;
+        let target = past::resolve(reader, self.location.from.as_deref().unwrap_or_default(), until)?;
         let state = reader.state_at(&target, self.scratch_dir.as_deref())?;
-        if needs_auth && !state.view().auth().is_enabled() {
+        if purpose.needs_auth && !state.view().auth().is_enabled() {
             reader.refuse_if_auth_follows(&target)?;
         }
+        let may_revive = purpose.needs_latest_users && until != Until::End && state.view().auth().users().count() > 0;
+        let latest = may_revive.then(|| self.end_of(reader)).transpose()?;
         let moment = match until {
             // A revision can lie inside a log entry.
             Until::Revision(revision) => format!("--revision {revision}"),
@@ -122,9 +164,26 @@ impl Selection {
         let archived = reader.highest_revisions().into_values();
         Ok(Backup {
             arguments: archive_arguments(&self.location, reader, &moment)?,
-            time_ms: Some(target.time_ms),
+            origin: reader.with(async |timeline| Origin::of_timeline(timeline, &purpose.cluster).await)?,
+            time: format!(" of {}", timestamp::format(target.time_ms)),
             highest_revision: archived.fold(state.view().revision(), i64::max),
+            latest_users: latest.map(|end| Auth::clone(end.view().auth())),
             state,
+        })
+    }
+
+    /// Returns the last state of the timeline, whose users a new cluster takes.
+    fn end_of(&self, reader: &Reader) -> Result<Scratch, Failure> {
+        print_note("Reading the end of the archive too, for its users");
+        let end = reader.resolve(Until::End);
+        let state = end.and_then(|end| reader.state_at(&end, self.scratch_dir.as_deref()));
+        state.map_err(|failure| {
+            let text = format!(
+                "cannot read the latest users: {}. To take those of the restored time, including any that were deleted \
+                 since, add --users backup",
+                failure.message
+            );
+            Failure::new(failure.exit, text)
         })
     }
 }
@@ -144,7 +203,7 @@ pub fn archive_arguments(location: &Location, reader: &Reader, moment: &str) -> 
     ))
 }
 
-fn identity_arguments(location: &Location) -> Result<String, Failure> {
+pub fn identity_arguments(location: &Location) -> Result<String, Failure> {
     let argument = |path: &PathBuf| Ok(format!(" --identity {}", quoted_path(path)?));
     location.identity.iter().map(argument).collect()
 }

@@ -2,6 +2,8 @@
 
 mod backup;
 mod losses;
+mod origin;
+mod secrets;
 mod users;
 mod way_back;
 
@@ -21,7 +23,8 @@ use transfer::{
 };
 
 use self::{
-    backup::{Backup, Selection},
+    backup::{Backup, Purpose, Selection},
+    origin::Cluster,
     users::{UserPlan, Users},
     way_back::WayBack,
 };
@@ -33,8 +36,11 @@ use crate::{
 };
 
 const UNCHANGED: &str = "nothing was changed";
+const OTHER_CLUSTER: &str = "the backup is of another cluster: it lists none of this one's members. Check the backup and \
+    --endpoints. To replace this cluster's keys with it anyway, add --allow-other-cluster";
 
 #[derive(Debug, Args)]
+#[expect(clippy::struct_excessive_bools, reason = "each is a separate flag")]
 pub struct Restore {
     #[command(flatten)]
     selection: Selection,
@@ -44,6 +50,9 @@ pub struct Restore {
     /// Restore even if that leaves authentication disabled for data that had it enabled
     #[arg(long)]
     allow_auth_disabled: bool,
+    /// Replace the keys even with a backup of another cluster
+    #[arg(long)]
+    allow_other_cluster: bool,
     /// Also continue above this revision, if clients may have seen one that neither the cluster nor the backup shows
     #[arg(long, value_name = "REVISION", value_parser = revisions::parser())]
     bump_above: Option<i64>,
@@ -94,18 +103,32 @@ impl Restore {
         destination::one_cluster(global).await?;
         let status = restore::status(client).await?;
         restore::check_replaceable(client, &status).await?;
-        let location = &self.selection.location;
+        if self.selection.empty && !(restore::is_cleared(&status) && users::is_new(client, &status).await?) {
+            let text = "--empty opens only a new cluster that awaits a restore, and this is not one";
+            return Err(Failure::new(Exit::Error, text));
+        }
         let skipped = Skipped::from(self.skipped.clone());
         let archivers = way_back::archivers(global, &skipped).await?;
-        let way_back = WayBack::prepare(archivers, &status, self.undo_dir.clone(), location, self.users)?;
+        let directory = self.undo_dir.clone();
+        let way_back = WayBack::prepare(client, archivers, &status, directory, &self.selection, self.users).await?;
         let is_auth_enabled = client.auth_status().await?.enabled;
         let needs_auth = !is_auth_enabled && !self.allow_auth_disabled;
-        let cluster_id = status.header.unwrap_or_default().cluster_id;
-        let mut backup = self.selection.read(cluster_id, needs_auth).await?;
+        let purpose = Purpose {
+            cluster: Cluster {
+                id: status.header.unwrap_or_default().cluster_id,
+                members: client.member_list().await?.members,
+            },
+            needs_auth,
+            needs_latest_users: self.users.is_none() && users::is_new(client, &status).await?,
+        };
+        let mut backup = self.selection.read(purpose).await?;
         // The printed command must repeat the operator's decisions too.
         backup.arguments += self.users.map_or("", Users::argument);
         if self.allow_auth_disabled {
             backup.arguments += " --allow-auth-disabled";
+        }
+        if self.allow_other_cluster {
+            backup.arguments += " --allow-other-cluster";
         }
         for check in &skipped.0 {
             backup.arguments += " --skip-check ";
@@ -116,7 +139,8 @@ impl Restore {
         let status = restore::status(client).await?;
         let demand = Demand::replacing(&status, view.live_bytes(), view.leases_total() as u64);
         destination::has_capacity(global, demand, &skipped).await?;
-        let users = UserPlan::new(client, &status, view.auth(), self.users).await?;
+        let saved_users = backup.latest_users.as_ref().unwrap_or(view.auth());
+        let users = UserPlan::new(client, &status, saved_users, self.users).await?;
         if needs_auth && view.auth().is_enabled() && !users.enables_auth {
             return Err(Failure::new(
                 Exit::Error,
@@ -128,7 +152,16 @@ impl Restore {
             Err(_) if self.bump_above.is_some() || skipped.0.contains(&Check::Archive) => 0,
             archived => archived?,
         };
-        losses::print(client, &status, &backup).await?;
+        if !self.selection.empty {
+            losses::print(client, &status, &backup).await?;
+        }
+        // An unfinished restore has saved the keys already.
+        if status.keys > 0 && !restore::is_cleared(&status) {
+            if !backup.origin.is_own && !self.allow_other_cluster {
+                return Err(Failure::new(Exit::Error, OTHER_CLUSTER));
+            }
+            losses::check_moves(&status, &backup, &skipped)?;
+        }
         print_note(&users.describe());
         print_note(&way_back.describe());
         // A cluster that was founded closed has recorded the highest revision of its archive there.

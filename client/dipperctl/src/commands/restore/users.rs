@@ -1,6 +1,7 @@
 //! Decides whose users a restored cluster has.
 //!
-//! A cluster in use keeps its own, so that no revoked user returns. When the backup's replace them, the cluster's
+//! A cluster in use keeps its own, so that no revoked user returns. For the same reason, a new cluster takes those at the
+//! end of an archive, whatever the time of its keys. When the backup's replace them, the cluster's
 //! administrators stay as they are, so that the operator is not locked out. Authentication is never disabled.
 
 use std::collections::BTreeSet;
@@ -41,6 +42,16 @@ pub struct UserPlan {
     administrators: Vec<String>,
 }
 
+/// Returns whether the cluster with `status` has no users of its own to keep.
+pub async fn is_new(client: &Client, status: &RestoreStatusResponse) -> Result<bool, Failure> {
+    Ok(match &status.restore {
+        // A cluster was new if it took the users, and had no state to save.
+        Some(unfinished) if is_cleared(status) => unfinished.takes_users && unfinished.way_back.is_empty(),
+        _ if status.header.unwrap_or_default().revision > 1 => false,
+        _ => client.user_list().await?.users.iter().all(|name| name == ROOT),
+    })
+}
+
 impl UserPlan {
     pub async fn new(
         client: &Client,
@@ -49,11 +60,9 @@ impl UserPlan {
         chosen: Option<Users>,
     ) -> Result<Self, Failure> {
         let users = client.user_list().await?.users;
-        let takes_backups = match (chosen, &status.restore) {
-            (Some(chosen), _) => chosen == Users::Backup,
-            // A cluster was new if it took the users, and had no state to save.
-            (None, Some(unfinished)) if is_cleared(status) => unfinished.takes_users && unfinished.way_back.is_empty(),
-            (None, _) => status.header.unwrap_or_default().revision == 1 && users.iter().all(|name| name == ROOT),
+        let takes_backups = match chosen {
+            Some(chosen) => chosen == Users::Backup,
+            None => is_new(client, status).await?,
         };
         if !takes_backups {
             return Ok(Self::default());

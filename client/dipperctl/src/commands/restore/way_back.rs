@@ -1,15 +1,17 @@
 //! Makes sure that the state which a restore replaces can be restored again, with every acknowledged write.
 //!
-//! The archive of `--from` is enough if the members and this command both find the closed state in it. That saves the
-//! time of a snapshot, during which clients cannot write. In every other case, the command saves one.
+//! The archive of `--from` is enough if this command has restored its end, and has read all later changes up to the closed
+//! state. That saves the time of a snapshot, during which clients cannot write. In every other case, the command saves one,
+//! which is encrypted if the backups are.
 
 use std::{
     fs,
+    ops::ControlFlow,
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use archive::Until;
+use archive::{Recipients, Until};
 use bytes::Bytes;
 use dipper_client::{
     Client,
@@ -29,7 +31,7 @@ use transfer::{
 };
 
 use super::{
-    backup::{archive_arguments, quoted_path},
+    backup::{Selection, archive_arguments, identity_arguments, quoted_path},
     users::Users,
 };
 use crate::{
@@ -58,10 +60,9 @@ pub enum WayBack {
     /// An unfinished restore has secured the state already. Holds the arguments that restore it.
     Recorded(String),
     Planned {
-        /// The file to save.
-        path: PathBuf,
-        /// The archive that may make the file unnecessary.
-        archive: Option<Location>,
+        file: Target,
+        /// The archive that may make the file unnecessary, and the revision that was restored from it.
+        archive: Option<(Location, i64)>,
         /// Clients of the members that report an archive which keeps up.
         archivers: Vec<Client>,
         is_empty: bool,
@@ -69,32 +70,70 @@ pub enum WayBack {
     },
 }
 
+/// The snapshot to save.
+pub struct Target {
+    path: PathBuf,
+    recipients: Option<Recipients>,
+    /// The arguments that follow the path in the command that goes back.
+    arguments: String,
+}
+
+impl Target {
+    fn new(directory: &Path, status: &RestoreStatusResponse, location: &Location) -> Result<Self, Failure> {
+        let identities = location.identities()?;
+        let recipients = match status.backup_recipients.as_str() {
+            "" => identities.recipients(),
+            keys => Some(Recipients::parse(keys).map_err(|why| Failure::new(Exit::Error, why))?),
+        };
+        let (extension, arguments) = match &recipients {
+            None => ("db", String::new()),
+            Some(recipients) if identities.opens(recipients) => ("db.age", identity_arguments(location)?),
+            Some(_) => ("db.age", " --identity KEYFILE".to_owned()),
+        };
+        let time = timestamp::format(unix_ms() as u64).replace([':', '-'], "");
+        Ok(Self {
+            path: directory.join(format!("before-restore-{time}.{extension}")),
+            recipients,
+            arguments,
+        })
+    }
+}
+
 impl WayBack {
     /// Chooses the place for the cluster's state, and fails if it cannot be saved there.
-    pub fn prepare(
+    pub async fn prepare(
+        client: &Client,
         archivers: Vec<Client>,
         status: &RestoreStatusResponse,
         directory: Option<PathBuf>,
-        location: &Location,
+        selection: &Selection,
         users: Option<Users>,
     ) -> Result<Self, Failure> {
         if let Some(unfinished) = status.restore.as_ref().filter(|_| is_cleared(status)) {
             return Ok(Self::Recorded(unfinished.way_back.clone()));
         }
         let is_default_directory = directory.is_none();
-        let time = timestamp::format(unix_ms() as u64).replace([':', '-'], "");
-        let path = directory.unwrap_or_default().join(format!("before-restore-{time}.db"));
+        let location = &selection.location;
+        let file = Target::new(&directory.unwrap_or_default(), status, location)?;
         let replaces_users = users == Some(Users::Backup);
         let is_empty = status.keys == 0 && !replaces_users;
         // The members report only the archive's revision, which says nothing of the last changes to users.
         let may_use_archive =
             !archivers.is_empty() && location.from.is_some() && is_default_directory && !replaces_users;
-        if !may_use_archive && !is_empty {
-            check_file(&path, status.live_bytes)?;
+        let mut archive = None;
+        if may_use_archive && !is_empty {
+            let own = location.without_cluster();
+            match restore_end(client, &own, selection.scratch_dir.clone()).await {
+                Ok(revision) => archive = Some((own, revision)),
+                Err(failure) => print_note(&format!("The archive is no way back: {}", failure.message)),
+            }
+        }
+        if archive.is_none() && !is_empty {
+            check_file(&file.path, status.live_bytes)?;
         }
         Ok(Self::Planned {
-            path,
-            archive: may_use_archive.then(|| location.without_cluster()),
+            file,
+            archive,
             archivers,
             is_empty,
             replaces_users,
@@ -109,14 +148,14 @@ impl WayBack {
                 display::escape(arguments)
             ),
             Self::Planned { is_empty: true, .. } => "The cluster is empty, so no state needs to be saved".to_owned(),
-            Self::Planned { path, archive, .. } => format!(
+            Self::Planned { file, archive, .. } => format!(
                 "The present state is saved first, {}in {}",
                 if archive.is_some() {
                     "in the archive or else "
                 } else {
                     ""
                 },
-                path.display()
+                file.path.display()
             ),
         }
     }
@@ -125,14 +164,14 @@ impl WayBack {
     /// empty if the state is.
     pub async fn secure(&self, filling: &Filling, client: &Client, global: &Global) -> Result<String, Failure> {
         let restore = filling.closed.restore.clone().unwrap_or_default();
-        let (path, archive, archivers, replaces_users) = match self {
+        let (file, archive, archivers, replaces_users) = match self {
             Self::Planned {
-                path,
+                file,
                 archive,
                 archivers,
                 replaces_users,
                 ..
-            } if restore.phase() == Phase::Closed => (path, archive, archivers, *replaces_users),
+            } if restore.phase() == Phase::Closed => (file, archive, archivers, *replaces_users),
             Self::Recorded(_) if restore.phase() == Phase::Closed => {
                 let text = "another command has finished the earlier restore meanwhile";
                 return Err(Failure::new(Exit::Error, text));
@@ -145,18 +184,18 @@ impl WayBack {
         let revision = restore.closed_at.unwrap_or_default().revision;
         // The clear discards the changes that the archive still lacks, so wait for it in either case.
         let archived = async { !archivers.is_empty() && await_archive(archivers, revision).await };
-        let saved = save(filling, global, path);
-        let Some(location) = archive else {
+        let saved = save(filling, global, file);
+        let Some((location, restored)) = archive else {
             let users = if replaces_users { Users::Backup.argument() } else { "" };
             return Ok(tokio::join!(saved, archived).0? + users);
         };
         if archived.await {
-            match find_in_archive(client, location, revision).await {
+            match find_in_archive(client, location, *restored, revision).await {
                 Ok(arguments) => return Ok(arguments),
                 Err(failure) => print_note(&format!("The archive lacks the present state: {}", failure.message)),
             }
         }
-        check_file(path, 0)?;
+        check_file(&file.path, 0)?;
         saved.await
     }
 }
@@ -222,29 +261,51 @@ async fn await_archive(archivers: &[Client], revision: i64) -> bool {
     is_archived
 }
 
-/// Returns the arguments that restore `revision` from the end of the cluster's own timeline in `location`.
-async fn find_in_archive(client: &Client, location: &Location, revision: i64) -> Result<String, Failure> {
+/// Restores the end of the cluster's own timeline in `location`, which shows that it is intact. Returns its revision.
+async fn restore_end(client: &Client, location: &Location, scratch: Option<PathBuf>) -> Result<i64, Failure> {
+    let live = Live::probe(client, &Bytes::from_static(b"\0")).await?;
+    with_archive(location, Some(live), move |reader| {
+        print_note("Checking that the archive holds the way back");
+        let end = reader.resolve(Until::End)?;
+        reader.state_at(&end, scratch.as_deref())?;
+        Ok(end.revision)
+    })
+    .await
+}
+
+/// Returns the arguments that restore `revision` from the end of the cluster's own timeline in `location`, which is intact
+/// up to the revision `restored`.
+async fn find_in_archive(
+    client: &Client,
+    location: &Location,
+    restored: i64,
+    revision: i64,
+) -> Result<String, Failure> {
     let live = Live::probe(client, &Bytes::from_static(b"\0")).await?;
     let given = location.clone();
     with_archive(location, Some(live), move |reader| {
         // Resolving the index also shows that the given keys can decrypt the newest changes.
         let end = reader.resolve(reader.resolve(Until::End)?.pinned())?;
-        if end.revision != revision {
-            return Err(Failure::new(
-                Exit::Error,
-                format!("it ends at revision {}", end.revision),
-            ));
+        let mut reached = restored;
+        let gaps = reader.for_each_entry(restored + 1, |entry| {
+            reached = entry.place.unwrap_or_default().revision;
+            Ok(ControlFlow::Continue(()))
+        })?;
+        let last = gaps.first().map_or(reached, |gap| gap.start - 1);
+        if last != revision || end.revision != revision {
+            return Err(Failure::new(Exit::Error, format!("it ends at revision {last}")));
         }
         archive_arguments(&given, reader, &format!("--log-index {}", end.position().index))
     })
     .await
 }
 
-/// Saves a snapshot, and returns the argument that restores it.
-async fn save(filling: &Filling, global: &Global, path: &Path) -> Result<String, Failure> {
+/// Saves a snapshot, and returns the arguments that restore it.
+async fn save(filling: &Filling, global: &Global, file: &Target) -> Result<String, Failure> {
+    let path = &file.path;
     print_note(&format!("Saving the present state at {}", path.display()));
     let mut attempts = 1;
-    while let Err(failure) = save_on_own_thread(global.clone(), path.to_owned()).await {
+    while let Err(failure) = save_on_own_thread(global.clone(), path.clone(), file.recipients.clone()).await {
         // Without a quorum, `snapshot::save` keeps a file that may lack writes.
         drop(fs::remove_file(path.with_added_extension("stale")));
         if failure.exit == Exit::Io || attempts == SAVE_ATTEMPTS {
@@ -255,18 +316,18 @@ async fn save(filling: &Filling, global: &Global, path: &Path) -> Result<String,
         attempts += 1;
         filling.heartbeat().await?;
     }
-    quoted_path(path)
+    Ok(quoted_path(path)? + &file.arguments)
 }
 
 /// Saves the snapshot on another thread, because its writes and fsync would delay the heartbeats.
-async fn save_on_own_thread(mut global: Global, path: PathBuf) -> Result<(), Failure> {
+async fn save_on_own_thread(mut global: Global, path: PathBuf, recipients: Option<Recipients>) -> Result<(), Failure> {
     // --command-timeout is meant for single requests here.
     global.command_timeout = None;
     let (_keeps_running, dropped) = oneshot::channel::<()>();
     let saved = spawn_blocking(move || {
         runtime()?.block_on(async {
             tokio::select! {
-                saved = snapshot::save(&global, &path) => saved.map(drop),
+                saved = snapshot::save(&global, &path, recipients.as_ref()) => saved.map(drop),
                 _ = dropped => Ok(()),
             }
         })

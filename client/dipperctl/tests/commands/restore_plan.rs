@@ -1,0 +1,202 @@
+//! What `dipperctl restore` finds out before it deletes a key: whose backup it has, what it changes, and the way back.
+
+use std::{fs, path::Path, process::Command, time::Duration};
+
+use testkit::{
+    copies::add_lease_and_user,
+    files::{entry_names, files_below},
+    process::all_text,
+};
+
+use super::{
+    archive::await_revision,
+    members::{DIPPERCTL, dipperctl, refusal, wait_for_async},
+    restore::{Site, go_back},
+};
+
+/// Returns a cluster that writes to the archive in `directory`, and the archive's location.
+fn archiving(directory: &Path, flags: &[&str]) -> (Site, String) {
+    let archive = directory.join("archive").display().to_string();
+    let site = Site::start(1, &[&[format!("--backup-to={archive}").as_str()], flags].concat());
+    await_revision(&archive, 1);
+    (site, archive)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_of_another_cluster_needs_its_own_flag() {
+    let directory = tempfile::tempdir().unwrap();
+    let (staging, archive) = archiving(directory.path(), &[]);
+    let production = Site::start(1, &[]);
+    for (site, value) in [(&staging, "staging"), (&production, "product")] {
+        site.client.put("config", value).await.unwrap();
+    }
+    await_revision(&archive, 2);
+    let (file, before) = (staging.save("staging.db"), production.state(0));
+    for backup in [&[file.as_str()][..], &["--from", &archive]] {
+        let output = production.restore(refusal, backup);
+        let peer_url = &staging.cluster.member(0).peer_url;
+        for part in [
+            "ANOTHER CLUSTER",
+            peer_url,
+            "reverts 1 key: config",
+            "--allow-other-cluster",
+        ] {
+            assert!(output.contains(part), "{part}: {output}");
+        }
+        production.state(0).assert_copies(&before);
+    }
+    let output = production.restore(dipperctl, &[&file, "--allow-other-cluster"]);
+    let restored = production.state(0).without_numbering();
+    restored.assert_copies(&staging.state(0).without_numbering());
+    go_back(&production, &output);
+    let restored = production.state(0).without_numbering();
+    restored.assert_copies(&before.without_numbering());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn time_selects_an_earlier_timeline_and_a_new_cluster_revives_no_user() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut lost, archive) = archiving(directory.path(), &[]);
+    lost.call(dipperctl, &["user", "add", "revoked:secret"]);
+    lost.client.put("limit", "good").await.unwrap();
+    await_revision(&archive, 2);
+    let time = jiff::Timestamp::now().to_string();
+    tokio::time::sleep(Duration::from_millis(10)).await;
+    lost.call(dipperctl, &["user", "delete", "revoked"]);
+    lost.call(dipperctl, &["user", "add", "later:secret"]);
+    lost.client.put("limit", "bad").await.unwrap();
+    await_revision(&archive, 3);
+    lost.cluster.kill(0);
+
+    let new = Site::start(1, &[&format!("--backup-to={archive}")]);
+    for round in ["into the empty cluster", "beside its own timeline"] {
+        new.restore(dipperctl, &["--from", &archive, "--at", &time]);
+        assert_eq!(new.client.get("limit").await.unwrap().kvs[0].value, "good", "{round}");
+        assert_eq!(new.client.user_list().await.unwrap().users, ["later"], "{round}");
+        let revision = new.client.put("limit", "new").await.unwrap().header.unwrap().revision;
+        let archived = async || {
+            new.cluster
+                .metrics(0)
+                .contains(&format!("restorable_revision {revision}\n"))
+        };
+        wait_for_async("the new timeline", archived).await;
+    }
+    let output = new.restore(refusal, &["--from", &archive, "--at", "2020-01-02 03:04:05+01:00"]);
+    assert!(output.contains("cannot read 2020-01-02T02:04:05"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plan_warns_of_secrets_under_a_retired_key() {
+    let site = Site::start(1, &[]);
+    let write = async |name: &str, key: &str| {
+        let value = format!("k8s:enc:aescbc:v1:{key}:cipher:text");
+        site.client.put(format!("/registry/secrets/shop/{name}"), value).await
+    };
+    write("a", "old").await.unwrap();
+    write("b", "new").await.unwrap();
+    let backup = site.save("backup.db");
+    let output = site.restore(dipperctl, &[&backup, "--dry-run"]);
+    assert!(!output.contains("Warning"), "{output}");
+    write("a", "new").await.unwrap();
+    let output = site.restore(dipperctl, &[&backup, "--dry-run"]);
+    assert!(
+        output.contains("1 Secret under the encryption key aescbc:v1:old,"),
+        "{output}"
+    );
+    assert!(!output.contains("v1:new"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn backup_from_the_time_of_a_split_deletes_no_prefix() {
+    let (main, pods) = (Site::start(1, &[]), Site::start(1, &[]));
+    for key in ["pods/a", "other/a"] {
+        main.client.put(key, "v").await.unwrap();
+    }
+    let transfer = |from: &Site, to: &Site, flag| {
+        from.call(dipperctl, &["move", "--prefix=pods/", flag, &to.cluster.endpoints()]);
+    };
+    transfer(&main, &pods, "--yes");
+    transfer(&main, &pods, "--remove-copy");
+    let (backup, before) = (main.save("main.db"), pods.state(0));
+    let output = pods.restore(refusal, &[&backup, "--allow-other-cluster"]);
+    assert!(output.contains("would refuse those keys for good"), "{output}");
+    pods.state(0).assert_copies(&before);
+
+    transfer(&pods, &main, "--yes");
+    let before = main.state(0);
+    let output = main.restore(refusal, &[&backup]);
+    assert!(output.contains("--skip-check moved"), "{output}");
+    main.state(0).assert_copies(&before);
+    main.restore(dipperctl, &[&backup, "--skip-check=moved"]);
+    assert_eq!(main.client.get("").prefix().await.unwrap().count, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn value_that_cannot_arrive_is_found_before_the_clear() {
+    let source = Site::start(1, &["--max-request-bytes=67108864"]);
+    source.client.put("large", vec![1; 33 << 20]).await.unwrap();
+    let site = Site::start(1, &[]);
+    site.write(1, 10).await;
+    let before = site.state(0);
+    let output = site.restore(refusal, &[&source.save("large.db"), "--allow-other-cluster"]);
+    assert!(output.contains("do not reach the cluster"), "{output}");
+    site.state(0).assert_copies(&before);
+    site.client.put("open", "v").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn damaged_archive_is_no_way_back() {
+    let directory = tempfile::tempdir().unwrap();
+    let (site, archive) = archiving(directory.path(), &[]);
+    let put = async |key: &'static str| {
+        let revision = site.client.put(key, "v").await.unwrap().header.unwrap().revision;
+        await_revision(&archive, revision);
+    };
+    put("restored").await;
+    put("in the damaged object").await;
+    put("later").await;
+    let before = site.state(0);
+    for file in files_below(Path::new(&archive)) {
+        let file = Path::new(&archive).join(file);
+        // The member may be renaming a temporary file.
+        let mut bytes = fs::read(&file).unwrap_or_default();
+        if let Some(at) = bytes.windows(7).position(|text| text == b"damaged") {
+            bytes[at] ^= 1;
+            fs::write(&file, bytes).unwrap();
+        }
+    }
+    let mut command = Command::new(DIPPERCTL);
+    command.args(["--endpoints", &site.cluster.endpoints(), "restore", "--yes"]);
+    command
+        .args(["--from", &archive, "--revision=2"])
+        .current_dir(site.path("undo"));
+    let output = all_text(&command.output().unwrap());
+    assert!(output.contains("The archive is no way back"), "{output}");
+    go_back(&site, &output);
+    site.state(0)
+        .without_numbering()
+        .assert_copies(&before.without_numbering());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn way_back_is_encrypted_like_the_backups() {
+    let directory = tempfile::tempdir().unwrap();
+    let key = directory.path().join("key").display().to_string();
+    let generated = dipperctl(&["snapshot", "keygen", &key]);
+    let recipients = format!("--backup-recipients={}", generated.lines().next().unwrap());
+    let (site, _) = archiving(directory.path(), &[&recipients]);
+    add_lease_and_user(site.cluster.client_url(0), "user");
+    let backup = site.save("backup.db");
+    site.client.put("password", "confidential").await.unwrap();
+    let before = site.state(0);
+    let output = site.restore(dipperctl, &[&backup]);
+    let [saved] = &entry_names(Path::new(&site.path("undo")))[..] else {
+        panic!("{output}");
+    };
+    let bytes = fs::read(Path::new(&site.path("undo")).join(saved)).unwrap();
+    assert!(!bytes.windows(12).any(|text| text == b"confidential"));
+    go_back(&site, &output.replace("KEYFILE", &key));
+    site.state(0)
+        .without_numbering()
+        .assert_copies(&before.without_numbering());
+}
