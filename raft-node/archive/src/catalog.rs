@@ -1,6 +1,8 @@
 //! Finds the timelines of an archive.
 
-use crate::{Archive, Error, Identities, Snapshot, Timeline, names, ownership::Claim};
+use proto::node::Place;
+
+use crate::{Archive, Error, Identities, Incarnation, Snapshot, Timeline, names, ownership::Claim};
 
 impl Archive {
     /// Returns a handle to a timeline, which may be empty. The ID of a cluster's first timeline is its cluster ID.
@@ -43,6 +45,21 @@ impl Archive {
             }
         }
         Ok(found)
+    }
+
+    /// Returns the last position of the newest timeline that the member with `incarnation` belongs to. This takes few
+    /// requests, and needs no private key.
+    pub async fn own_end(&self, cluster_id: u64, incarnation: Incarnation) -> Result<Option<Place>, Error> {
+        let claims = Claim::list(self, cluster_id).await?;
+        let Some(own) = claims.iter().find(|claim| claim.is_owned_by(&[incarnation])) else {
+            return Ok(None);
+        };
+        let Some(newest) = own.timeline.snapshots().await?.pop() else {
+            return Ok(None);
+        };
+        let last = own.timeline.search_last(&newest).await?;
+        let ends = last.map(|object| object.to()).into_iter().chain([newest.position()]);
+        Ok(ends.max_by_key(|place| place.index))
     }
 
     /// Returns whether the newest snapshot of any timeline is encrypted.

@@ -8,7 +8,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::{
-    Archive, Error, HEARTBEAT_INTERVAL, Target, Timeline, Until, change_object, names,
+    Archive, Error, HEARTBEAT_INTERVAL, Snapshot, Target, Timeline, Until,
+    change_object::{self, ChangeObject},
+    names,
     timeline::{if_intact, partition_point},
 };
 
@@ -169,14 +171,19 @@ impl Timeline {
         Ok(earlier.to_ms <= own.from_ms && !self.peer_urls().await?.is_disjoint(&other.peer_urls().await?))
     }
 
-    /// Returns `None` without a snapshot. The end is found by a binary search, so lost objects can make it too early.
+    /// Returns the last change object after `newest`. It is found by a binary search, so lost objects can make it too early.
+    pub(crate) async fn search_last(&self, newest: &Snapshot) -> Result<Option<ChangeObject>, Error> {
+        let end = partition_point(newest.name.number, |number| self.exists(number)).await?;
+        if_intact(self.read(end.saturating_sub(1)).await)
+    }
+
+    /// Returns `None` without a snapshot.
     async fn period(&self) -> Result<Option<Period>, Error> {
         let snapshots = self.snapshots().await?;
         let (Some(first), Some(newest)) = (snapshots.first(), snapshots.last()) else {
             return Ok(None);
         };
-        let end = partition_point(newest.name.number, |number| self.exists(number)).await?;
-        let last = if_intact(self.read(end.saturating_sub(1)).await)?;
+        let last = self.search_last(newest).await?;
         let last_ms = last.map_or(0, |last| change_object::newest_ms(&last.state()));
         Ok(Some(Period {
             // The retention may have deleted earlier snapshots.

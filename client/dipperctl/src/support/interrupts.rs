@@ -59,10 +59,19 @@ impl Interrupts {
     }
 
     pub async fn next(&mut self) {
-        tokio::select! {
-            _ = self.interrupt.recv() => {}
-            _ = self.terminate.recv() => {}
-            Some(()) = async { self.hangup.as_mut()?.recv().await } => {}
+        self.next_unless_hangup(|| false).await;
+    }
+
+    /// Like [`Self::next`], but ignores each SIGHUP at which `is_ignored` holds.
+    pub async fn next_unless_hangup(&mut self, is_ignored: impl Fn() -> bool) {
+        loop {
+            tokio::select! {
+                _ = self.interrupt.recv() => return,
+                _ = self.terminate.recv() => return,
+                Some(()) = async { self.hangup.as_mut()?.recv().await } => if !is_ignored() {
+                    return;
+                },
+            }
         }
     }
 }

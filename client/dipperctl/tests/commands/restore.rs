@@ -12,6 +12,7 @@ use dipper_client::{
     Client, Error,
     restore::{RestoreClose, RestoreStep, Step},
 };
+use rustix::process::{Pid, Signal, kill_process};
 use testkit::{
     Cluster, Kind,
     copies::{State, add_lease_and_user},
@@ -309,15 +310,9 @@ async fn cluster_reopens_without_heartbeats_and_its_leases_expire_again() {
     .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn command_that_is_killed_after_the_clear_is_finished_by_the_same_command() {
-    let site = Site::start(1, &[]);
-    site.write(1, 100).await;
-    let saved = site.state(0);
-    let backup = site.save("backup.db");
-    site.write(2, 100).await;
-    let replaced = site.state(0);
-    // The delay lets the kill arrive between the clear and the open.
+/// Starts a restore, and returns once it has cleared the cluster. Its standard error is closed then.
+async fn restore_until_cleared(site: &Site, backup: &str) -> (KillOnDrop, Proxy) {
+    // The delay lets a signal arrive between the clear and the open.
     let proxy = Proxy::start(site.cluster.address(0), Duration::from_millis(250));
     let undo = site.path("undo");
     let mut command = Command::new(DIPPERCTL);
@@ -328,14 +323,39 @@ async fn command_that_is_killed_after_the_clear_is_finished_by_the_same_command(
         "--yes",
         "--undo-dir",
         &undo,
-        &backup,
+        backup,
     ]);
     let mut child = KillOnDrop(command.stderr(Stdio::piped()).spawn().unwrap());
     let mut lines = BufReader::new(child.0.stderr.take().unwrap()).lines();
     assert!(lines.any(|line| line.unwrap().starts_with("To go back")));
     let revision = async || site.client.status().await.unwrap().header.unwrap().revision;
     wait_for_async("the clear", async || revision().await > STEP).await;
-    drop(child);
+    (child, proxy)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hangup_after_the_clear_does_not_stop_the_restore() {
+    let site = Site::start(1, &[]);
+    site.write(1, 100).await;
+    let saved = site.state(0).without_numbering();
+    let backup = site.save("backup.db");
+    site.write(2, 100).await;
+    let (mut child, _proxy) = restore_until_cleared(&site, &backup).await;
+    kill_process(Pid::from_child(&child.0), Signal::HUP).unwrap();
+    assert!(child.0.wait().unwrap().success());
+    site.state(0).without_numbering().assert_copies(&saved);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn command_that_is_killed_after_the_clear_is_finished_by_the_same_command() {
+    let site = Site::start(1, &[]);
+    site.write(1, 100).await;
+    let saved = site.state(0);
+    let backup = site.save("backup.db");
+    site.write(2, 100).await;
+    let replaced = site.state(0);
+    let undo = site.path("undo");
+    drop(restore_until_cleared(&site, &backup).await);
     let hurried = site.client.with_deadline(Duration::from_secs(1));
     assert!(hurried.get("key/0").await.is_err());
 

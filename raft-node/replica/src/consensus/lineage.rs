@@ -88,6 +88,7 @@ impl Raft {
         if self.leads() {
             self.stamp_first_entry();
         }
+        self.if_rolled_back = None;
         let unstable = &self.raw.raft.raft_log.unstable;
         let terms = Arc::make_mut(&mut self.terms);
         terms.truncate(unstable.offset - 1);
@@ -115,7 +116,9 @@ impl Raft {
         let unstable = &mut raft.raft_log.unstable;
         let entry = &mut unstable.entries[position];
         unstable.entries_size -= entry_approximate_size(entry);
-        entry.data = first_of_term(mix(self.seed ^ mix(term)) | 1, self.first_command.take());
+        let rolled_back = self.if_rolled_back.take().filter(|(index, _)| entry.index <= *index);
+        let command = rolled_back.map(|(_, command)| command).or(self.first_command.take());
+        entry.data = first_of_term(mix(self.seed ^ mix(term)) | 1, command);
         unstable.entries_size += entry_approximate_size(entry);
         let entry = entry.clone();
         raft.maybe_increase_uncommitted_size(std::slice::from_ref(&entry));

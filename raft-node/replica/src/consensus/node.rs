@@ -31,6 +31,8 @@ pub struct Raft {
     pub(super) seed: u64,
     /// The command for the first entry of the term that this member is about to win.
     pub(super) first_command: Option<Command>,
+    /// An index that was once committed, and the first command of a leader that lacks it. Any new term ends this.
+    pub(super) if_rolled_back: Option<(u64, Command)>,
 }
 
 impl Raft {
@@ -60,6 +62,7 @@ impl Raft {
             terms: Arc::new(terms),
             seed: config.seed ^ config.id.0.rotate_left(32),
             first_command: None,
+            if_rolled_back: None,
         }
     }
 
@@ -84,6 +87,11 @@ impl Raft {
             });
         }
         self.first_command = None;
+    }
+
+    /// Makes this member begin the next term with `command`, if it wins that term without the committed entry `index`.
+    pub fn begin_term_if_lacking(&mut self, index: u64, command: Command) {
+        self.if_rolled_back = Some((index, command));
     }
 
     #[cfg(test)]

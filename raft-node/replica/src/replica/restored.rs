@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
-use kv::backup::Import;
+use kv::{View, backup::Import, engine::Engine};
 use proto::{
     RAISE_REVISION_FROM,
-    node::{Lane, PeerFrame, RaiseRevision, Watermark, command::Op, peer_frame::Body},
+    node::{Lane, PeerFrame, Place, RaiseRevision, Watermark, command::Op, peer_frame::Body},
 };
 use raft::eraftpb::{Message, MessageType};
 
@@ -14,6 +14,22 @@ use super::state::Replica;
 use crate::{elections::unanimous::Standing, member_id::MemberId, replication::history::Stamp};
 
 impl<W> Replica<W> {
+    /// Notes the last position in the cluster's archive. Call it before the first step, with the member's own `state`.
+    ///
+    /// Only committed entries are archived, so a leader that lacks one shows that a quorum was rolled back. Its first entry
+    /// then raises the revision above the archive's, before any member serves a client.
+    pub fn note_archived<E: Engine>(&mut self, archived: Place, state: &View<E>) {
+        // A higher revision is either current, or was raised already.
+        if archived.revision < state.revision() || state.membership().version < RAISE_REVISION_FROM {
+            return;
+        }
+        let raise = Op::RaiseRevision(RaiseRevision {
+            amount: archived.revision - state.revision() + Import::STEP,
+            cause: None,
+        });
+        self.raft.begin_term_if_lacking(archived.index, raise.into());
+    }
+
     /// Returns whether a frame with `stamp` is of this member's history. Any other frame must be ignored.
     pub(super) fn is_of_same_history(&mut self, from: MemberId, stamp: &Stamp) -> bool {
         let was_diverged = self.history.is_diverged();

@@ -515,3 +515,27 @@ fn read_index_from_before_a_restore_is_requested_again() {
     trio.run_only(&IDS, 20);
     assert_eq!(trio.answer(9), Some(Answer::Read));
 }
+
+#[test]
+fn leader_that_lacks_an_archived_entry_raises_the_revision_once() {
+    for lost_writes in [0, 2] {
+        let mut trio = Trio::led();
+        trio.write(0);
+        trio.run_only(&IDS, 20);
+        let copies = IDS.map(|id| trio.copy(id));
+        (1..=lost_writes).for_each(|waiter| trio.write(waiter));
+        let archived = trio.peer(1).store.view().place();
+        for (id, copy) in IDS.into_iter().zip(copies) {
+            trio.restore(id, copy);
+            let peer = trio.peer(id);
+            peer.replica.note_archived(archived, &peer.store.view());
+        }
+        trio.run_only(&IDS, 200);
+        let first = trio.leader_among(&IDS);
+        let others: Vec<u64> = IDS.into_iter().filter(|id| *id != first).collect();
+        trio.run_only(&others, 200);
+        let second = trio.leader_among(&others);
+        let steps = (trio.peer(second).store.view().revision() - archived.revision) / kv::backup::Import::STEP;
+        assert_eq!(steps, i64::from(lost_writes > 0));
+    }
+}

@@ -1,12 +1,13 @@
-//! Probes the storage of `--backup-to` at startup and for `--check`.
+//! Reads the storage of `--backup-to` at startup and for `--check`.
 
 use std::time::Duration;
 
 use archive::{Archive, Error};
-use host::{Cause, StartError};
+use host::{Cause, StartError, data_dir::DataDir};
+use proto::node::Place;
 use slog::{Logger, warn};
 
-/// Maximum time by which an unresponsive storage delays a start.
+/// Maximum time by which an unresponsive storage delays each of two steps of a start.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time that `--check` waits for the storage.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -23,6 +24,15 @@ pub fn probe_at_startup(archive: &Archive, logger: &Logger) -> Result<(), StartE
         Err(error) => warn!(logger, "the backup storage is unavailable; starting anyway"; "error" => %error),
     }
     Ok(())
+}
+
+/// Returns the last position that the cluster of a restarting member has archived, unless the archive is unavailable.
+pub(super) fn archived_end(archive: &Archive, data_dir: &DataDir, logger: &Logger) -> Option<Place> {
+    let end = archive.own_end(data_dir.cluster.0, data_dir.incarnation.0);
+    within(archive, STARTUP_TIMEOUT, end).unwrap_or_else(|error| {
+        warn!(logger, "cannot check whether the data directory is older than the archive"; "error" => %error);
+        None
+    })
 }
 
 /// Returns the summary for `--check`, which fails unless the storage works now.

@@ -38,7 +38,7 @@ use replica::{
 use slog::{Logger, info, warn};
 
 use self::inspection::{Passed, check_alarm, check_flags, check_keys, inspect};
-use super::joining;
+use super::{archive_storage::archived_end, joining};
 use crate::{
     config::{ClusterState, Config, look_up},
     driver::Waiter,
@@ -275,6 +275,11 @@ fn open(
     if data_dir.is_new {
         data_dir.begin()?;
     } else {
+        if let Some((archive, _)) = &config.archive
+            && let Some(end) = archived_end(archive, &data_dir, logger)
+        {
+            replica.note_archived(end, &store.view());
+        }
         check_flags(config, &data_dir, store.membership())?;
         info!(logger, "the initial cluster flags apply only to the first start"; "flags" => "--initial-*");
     }

@@ -7,7 +7,7 @@ mod secrets;
 mod users;
 mod way_back;
 
-use std::{env, path::PathBuf};
+use std::{cell::Cell, env, path::PathBuf};
 
 use clap::Args;
 use dipper_client::{
@@ -32,7 +32,11 @@ use crate::{
     args::{global::Global, skipped::SkipArgs},
     failure::{Exit, Failure},
     output::{counted, print_line, print_note, shell},
-    support::{confirmation::confirm, interrupts::Interrupts, revisions},
+    support::{
+        confirmation::confirm,
+        interrupts::{Interrupts, survive_hangups},
+        revisions,
+    },
 };
 
 const UNCHANGED: &str = "nothing was changed";
@@ -189,9 +193,12 @@ impl Plan {
         };
         let mut filling = Filling::new(client, &self.status, close);
         let mut interrupts = Interrupts::new()?.with_hangups()?;
+        survive_hangups()?;
+        // From then on, only this command can open the cluster, so it outlasts its terminal.
+        let is_clearing = Cell::new(false);
         let result = tokio::select! {
-            result = self.replace(&mut filling, client, global, &command) => result,
-            () = interrupts.next() => Err(Failure::new(Exit::Interrupted, "interrupted")),
+            result = self.replace(&mut filling, client, global, &command, &is_clearing) => result,
+            () = interrupts.next_unless_hangup(|| is_clearing.get()) => Err(Failure::new(Exit::Interrupted, "interrupted")),
         };
         let Err(failure) = result else { return Ok(()) };
         let state = describe(restore::stop(&filling).await, &command(&self.backup.arguments));
@@ -204,6 +211,7 @@ impl Plan {
         client: &Client,
         global: &Global,
         command: &dyn Fn(&str) -> String,
+        is_clearing: &Cell<bool>,
     ) -> Result<(), Failure> {
         let replacement = Replacement {
             backup: self.backup.state.view(),
@@ -214,6 +222,7 @@ impl Plan {
         let secure = async |filling: &Filling| Ok(self.way_back.secure(filling, client, global).await?);
         // Printed first, because the process may be killed without a chance to print it.
         let announce = |way_back: &str| {
+            is_clearing.set(true);
             print_note(&format!(
                 "Replacing the keys. If this is interrupted, the cluster stays closed until you run:\n  {}",
                 command(&self.backup.arguments)

@@ -208,6 +208,7 @@ fn writes_that_only_the_archive_holds_are_reported_until_dismissed() {
     let (archive, copy) = (site.path("archive"), site.cluster.directory().join("copy"));
     site.add_flag(0, &format!("--backup-to={archive}"));
     let mut site = site.start();
+    site.cluster.await_version();
     let (data_dir, timeline) = (
         site.cluster.member(0).data_dir.clone(),
         format!("{:016x}", site.report(0).cluster_id),
@@ -231,6 +232,9 @@ fn writes_that_only_the_archive_holds_are_reported_until_dismissed() {
     }
     site.await_log(0, "the archive holds writes that the cluster lacks");
     site.assert_fails(0, "doctor", &format!("--cluster {timeline}"));
+    let revision = revision + testkit::site::STEP;
+    assert_eq!(site.state(0).0, revision, "the rollback raises the revision once");
+    await_archived(&archive, revision);
 
     let source = ["--from", &archive, "--cluster", &timeline];
     site.restore(&source);

@@ -195,3 +195,25 @@ fn doctor_output(site: &Site) -> String {
     let output = run(DIPPERCTL, site.cluster.client_url(0), &["doctor"], "");
     String::from_utf8(output.stdout).unwrap()
 }
+
+#[test]
+fn volumes_of_one_moment_continue_above_their_archive() {
+    let (mut site, archive) = archived_site();
+    site.cluster.await_version();
+    fill_archived(&site, &archive, "kept");
+    let (revision, state) = site.state(0);
+    let copy_of = |site: &Site, i: usize| site.cluster.directory().join(format!("copy-{i}"));
+    (0..2).for_each(|i| site.cluster.kill(i));
+    (0..2).for_each(|i| files::copy_tree(&site.cluster.member(i).data_dir, &copy_of(&site, i)));
+    site = site.start();
+    assert_eq!(site.state(0).0, revision, "a restart raises nothing");
+    let seen = fill_archived(&site, &archive, "lost");
+
+    (0..2).for_each(|i| site.cluster.kill(i));
+    (0..2).for_each(|i| files::replace_tree(&copy_of(&site, i), &site.cluster.member(i).data_dir));
+    site = site.start();
+    // A member may not know yet that its last entries were committed, and raises from before them.
+    let (raised, found) = site.state(0);
+    assert!((seen + STEP..seen + STEP + revision).contains(&raised), "{raised}");
+    assert_eq!(found, state);
+}

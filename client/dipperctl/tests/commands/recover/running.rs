@@ -91,6 +91,8 @@ fn restored_volumes_of_different_ages_continue_above_the_lost_revisions() {
     take_copy(&mut site, 1);
     assert_eq!(site.state(1).0, revision, "a restart raises nothing");
     site.fill(0, "lost");
+    let revision = site.state(0).0;
+    await_archived(&archive, revision);
 
     (0..2).for_each(|i| site.cluster.kill(i));
     (0..2).for_each(|i| files::replace_tree(&copy_of(&site, i), &site.cluster.member(i).data_dir));
