@@ -163,6 +163,19 @@ impl Timeline {
         Ok(false)
     }
 
+    /// Returns the timeline with the highest revision among this one and those that began after it had ended. Every
+    /// restore continues above the archive, so that is its cluster's latest history.
+    pub async fn continuation(&self) -> Result<Self, Error> {
+        let mut latest = (self.highest_revision().await?, self.clone());
+        for other in self.archive.timelines().await? {
+            let revision = other.highest_revision().await?;
+            if revision > latest.0 && other.concurrent_timeline(&[self.id]).await?.is_none() {
+                latest = (revision, other);
+            }
+        }
+        Ok(latest.1)
+    }
+
     /// Returns whether this timeline began after `other` had ended, and a member of each had the same peer URL.
     pub(crate) async fn succeeds(&self, other: &Self) -> Result<bool, Error> {
         let (Some(own), Some(earlier)) = (self.period().await?, other.period().await?) else {

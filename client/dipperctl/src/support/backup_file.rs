@@ -3,7 +3,7 @@
 use std::{
     borrow::Cow,
     fs::File,
-    io::{self, BufRead as _, BufReader, Read},
+    io::{self, BufRead as _, BufReader, IsTerminal as _, Read},
     path::{Path, PathBuf},
 };
 
@@ -53,6 +53,11 @@ impl Plaintext {
             return Err(Failure::new(Exit::Error, text));
         }
         let mut current = PathBuf::from(if path == "-" { "/dev/stdin".as_ref() } else { path });
+        if path == "-" && io::stdin().is_terminal() {
+            return Err(Failure::arguments(
+                "- reads the snapshot from a pipe, but standard input is a terminal",
+            ));
+        }
         let mut copy = None;
         for _ in 0..=LAYERS_MAX {
             // This reports a missing file in etcd's words.
@@ -93,6 +98,10 @@ impl Layer {
             return Ok(Some(Self::Pipe));
         }
         let start = input.fill_buf().map_err(failed)?;
+        if start.is_empty() {
+            let text = format!("{} is empty. Check the command that has written it", path.display());
+            return Err(Failure::new(Exit::Error, text));
+        }
         if is_encrypted(start) {
             return Ok(Some(Self::Age));
         }
@@ -133,7 +142,15 @@ pub fn decrypt(input: impl Read, identities: &Identities, mut to: impl io::Write
 
 /// Unpacks the only file of a zip archive.
 fn unzip(input: impl Read + io::Seek, to: &mut ScratchFile, path: &Path) -> Result<(), Failure> {
-    let failed = |error| Failure::new(Exit::Error, format!("cannot unzip {}: {error}", path.display()));
+    let failed = |error| {
+        Failure::new(
+            Exit::Error,
+            format!(
+                "cannot unzip {}: {error}. If it is truncated, use another backup",
+                path.display()
+            ),
+        )
+    };
     let mut archive = ZipArchive::new(input).map_err(failed)?;
     let names: Result<Vec<String>, _> = archive.file_names().map(|name| name.map(Cow::into_owned)).collect();
     let mut names = names.map_err(failed)?;

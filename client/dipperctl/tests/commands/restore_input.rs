@@ -74,6 +74,7 @@ async fn unusable_input_is_named() {
         (packed[..packed.len() / 2].to_vec(), "input is damaged"),
         (gzip(&plain[..plain.len() / 2]), "input is truncated"),
         (gzip(&gzip(&gzip(&packed))), "too many times"),
+        (Vec::new(), "input is empty"),
         (zip(&[("a", &plain), ("b", &plain)]), "has 2 files"),
         ([b"\x28\xb5\x2f\xfd", &plain[..]].concat(), "the format zst"),
         ([b"\xfd7zXZ\0", &plain[..]].concat(), "the format xz"),

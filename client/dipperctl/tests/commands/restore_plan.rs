@@ -22,6 +22,13 @@ fn archiving(directory: &Path, flags: &[&str]) -> (Site, String) {
     (site, archive)
 }
 
+/// Writes a key, and waits until the member has archived it.
+async fn put_archived(site: &Site) {
+    let revision = site.client.put("limit", "new").await.unwrap().header.unwrap().revision;
+    let line = format!("restorable_revision {revision}\n");
+    wait_for_async("the archive", async || site.cluster.metrics(0).contains(&line)).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn backup_of_another_cluster_needs_its_own_flag() {
     let directory = tempfile::tempdir().unwrap();
@@ -68,19 +75,20 @@ async fn time_selects_an_earlier_timeline_and_a_new_cluster_revives_no_user() {
     await_revision(&archive, 3);
     lost.cluster.kill(0);
 
-    let new = Site::start(1, &[&format!("--backup-to={archive}")]);
+    let mut new = Site::start(1, &[&format!("--backup-to={archive}")]);
     for round in ["into the empty cluster", "beside its own timeline"] {
         new.restore(dipperctl, &["--from", &archive, "--at", &time]);
         assert_eq!(new.client.get("limit").await.unwrap().kvs[0].value, "good", "{round}");
         assert_eq!(new.client.user_list().await.unwrap().users, ["later"], "{round}");
-        let revision = new.client.put("limit", "new").await.unwrap().header.unwrap().revision;
-        let archived = async || {
-            new.cluster
-                .metrics(0)
-                .contains(&format!("restorable_revision {revision}\n"))
-        };
-        wait_for_async("the new timeline", archived).await;
+        put_archived(&new).await;
     }
+    new.call(dipperctl, &["user", "delete", "later"]);
+    new.call(dipperctl, &["user", "add", "last:secret"]);
+    put_archived(&new).await;
+    new.cluster.kill(0);
+    let new = Site::start(1, &[&format!("--backup-to={archive}")]);
+    new.restore(dipperctl, &["--from", &archive, "--at", &time]);
+    assert_eq!(new.client.user_list().await.unwrap().users, ["last"]);
     let output = new.restore(refusal, &["--from", &archive, "--at", "2020-01-02 03:04:05+01:00"]);
     assert!(output.contains("cannot read 2020-01-02T02:04:05"), "{output}");
 }
@@ -171,7 +179,7 @@ async fn damaged_archive_is_no_way_back() {
         .args(["--from", &archive, "--revision=2"])
         .current_dir(site.path("undo"));
     let output = all_text(&command.output().unwrap());
-    assert!(output.contains("The archive is no way back"), "{output}");
+    assert!(output.contains("The archive cannot undo this restore"), "{output}");
     go_back(&site, &output);
     site.state(0)
         .without_numbering()

@@ -56,11 +56,14 @@ fn awaited() -> Finding {
          {CLEARED}"
     );
     bad(CHECK, text)
+        .step(
+            "If a member still has its data, stop the empty ones, and run `dipperctl recover` on that member instead.",
+        )
         .step("Restore the archive of --backup-to, with --identity if it is encrypted:")
         .steps([Fix::Restore("--from LOCATION".to_owned())])
         .step("Or restore a snapshot:")
         .steps([Fix::Restore("FILE".to_owned())])
-        .step("Or open it without keys:")
+        .step("Only if clients may see an empty store, open it without keys:")
         .steps([Fix::Restore("--empty".to_owned())])
 }
 

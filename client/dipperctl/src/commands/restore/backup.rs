@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 
 use super::origin::{Cluster, Origin};
 use crate::{
-    failure::Failure,
+    failure::{Exit, Failure},
     output::{print_note, progress::bar, timestamp},
     support::{
         archive::{Location, Reader, Scratch, open},
@@ -61,7 +61,7 @@ pub struct Backup {
     pub time: String,
     /// The highest revision in the file, or in any timeline of the archive.
     pub highest_revision: i64,
-    /// The users at the end of the timeline, if they were requested and the state is an earlier one.
+    /// The users at the end of the archive, if they were requested and the state is an earlier one.
     pub latest_users: Option<Auth>,
 }
 
@@ -78,6 +78,10 @@ impl Selection {
     /// Fails for a malformed time.
     pub fn check(&self) -> Result<(), Failure> {
         self.until().map(drop)
+    }
+
+    pub fn is_standard_input(&self) -> bool {
+        self.file.as_deref().is_some_and(|path| path == "-")
     }
 
     pub async fn read(&self, purpose: Purpose) -> Result<Backup, Failure> {
@@ -117,10 +121,15 @@ impl Selection {
 
     fn read_file(&self, path: &Path, cluster: &Cluster) -> Result<Backup, Failure> {
         let scratch = self.scratch_dir.clone().unwrap_or_else(std::env::temp_dir);
-        let plaintext = Plaintext::open(path, || self.location.identities(), &scratch)?;
+        let plaintext = Plaintext::open(path, || self.location.identities(), &scratch).map_err(|mut failure| {
+            if failure.exit == Exit::Io && path.exists() {
+                failure.message += ". --scratch-dir chooses the disk for temporary copies";
+            }
+            failure
+        })?;
         let file = &plaintext.snapshot;
-        let mut arguments = if path == "-" {
-            "-".to_owned()
+        let mut arguments = if self.is_standard_input() {
+            "- --yes".to_owned()
         } else {
             quoted_path(path)?
         };
@@ -154,8 +163,19 @@ impl Selection {
         if purpose.needs_auth && !state.view().auth().is_enabled() {
             reader.refuse_if_auth_follows(&target)?;
         }
-        let may_revive = purpose.needs_latest_users && until != Until::End && state.view().auth().users().count() > 0;
-        let latest = may_revive.then(|| self.end_of(reader)).transpose()?;
+        let may_revive = purpose.needs_latest_users && state.view().auth().users().count() > 0;
+        let latest_users = if may_revive {
+            self.later_users(reader, until).map_err(|failure| {
+                let text = format!(
+                    "cannot read the latest users: {}. To take those of the restored time, including any that were \
+                     deleted since, add --users backup",
+                    failure.message
+                );
+                Failure::new(failure.exit, text)
+            })?
+        } else {
+            None
+        };
         let moment = match until {
             // A revision can lie inside a log entry.
             Until::Revision(revision) => format!("--revision {revision}"),
@@ -167,24 +187,25 @@ impl Selection {
             origin: reader.with(async |timeline| Origin::of_timeline(timeline, &purpose.cluster).await)?,
             time: format!(" of {}", timestamp::format(target.time_ms)),
             highest_revision: archived.fold(state.view().revision(), i64::max),
-            latest_users: latest.map(|end| Auth::clone(end.view().auth())),
+            latest_users,
             state,
         })
     }
 
-    /// Returns the last state of the timeline, whose users a new cluster takes.
-    fn end_of(&self, reader: &Reader) -> Result<Scratch, Failure> {
-        print_note("Reading the end of the archive too, for its users");
-        let end = reader.resolve(Until::End);
-        let state = end.and_then(|end| reader.state_at(&end, self.scratch_dir.as_deref()));
-        state.map_err(|failure| {
-            let text = format!(
-                "cannot read the latest users: {}. To take those of the restored time, including any that were deleted \
-                 since, add --users backup",
-                failure.message
-            );
-            Failure::new(failure.exit, text)
-        })
+    /// Returns the users at the end of the archive, unless that is `until` in the timeline of `reader`.
+    fn later_users(&self, reader: &Reader, until: Until) -> Result<Option<Auth>, Failure> {
+        let latest = reader.with(async |timeline| timeline.continuation().await)?.id();
+        if latest == reader.id() && until == Until::End {
+            return Ok(None);
+        }
+        print_note(&format!(
+            "Reading the end of timeline {latest:016x} for the latest users"
+        ));
+        let mut location = self.location.clone();
+        location.cluster = Some(format!("{latest:016x}"));
+        let reader = Reader::open(&location)?;
+        let end = reader.state_at(&reader.resolve(Until::End)?, self.scratch_dir.as_deref())?;
+        Ok(Some(Auth::clone(end.view().auth())))
     }
 }
 

@@ -81,6 +81,8 @@ struct Plan {
     way_back: WayBack,
     /// The highest revision that clients may have seen elsewhere than in this cluster.
     seen_revision: i64,
+    /// The flags for this workstation's directories, which every printed command keeps.
+    directories: String,
 }
 
 impl Restore {
@@ -104,6 +106,11 @@ impl Restore {
     /// Reads the backup, checks that the cluster can take it, and prints the consequences.
     async fn plan(&self, client: &Client, global: &Global) -> Result<Plan, Failure> {
         self.selection.check()?;
+        if self.selection.is_standard_input() && !self.yes && !self.dry_run {
+            return Err(Failure::arguments(
+                "the snapshot is on standard input, so this command cannot ask. Use --dry-run first, and then --yes",
+            ));
+        }
         destination::one_cluster(global).await?;
         let status = restore::status(client).await?;
         restore::check_replaceable(client, &status).await?;
@@ -156,7 +163,9 @@ impl Restore {
             Err(_) if self.bump_above.is_some() || skipped.0.contains(&Check::Archive) => 0,
             archived => archived?,
         };
-        if !self.selection.empty {
+        if self.selection.empty {
+            print_note(&describe_empty(archived, is_auth_enabled));
+        } else {
             losses::print(client, &status, &backup).await?;
         }
         // An unfinished restore has saved the keys already.
@@ -171,7 +180,17 @@ impl Restore {
         // A cluster that was founded closed has recorded the highest revision of its archive there.
         let replaced = status.restore.as_ref().and_then(|restore| restore.closed_at);
         let named = self.bump_above.max(replaced.map(|place| place.revision));
+        let mut directories = String::new();
+        for (flag, path) in [
+            ("--undo-dir", &self.undo_dir),
+            ("--scratch-dir", &self.selection.scratch_dir),
+        ] {
+            if let Some(path) = path {
+                directories = format!("{directories} {flag} {}", backup::quoted_path(path)?);
+            }
+        }
         Ok(Plan {
+            directories,
             seen_revision: backup.highest_revision.max(archived).max(named.unwrap_or(0)),
             status,
             backup,
@@ -185,7 +204,7 @@ impl Plan {
     async fn execute(self, client: &Client, global: &Global) -> Result<(), Failure> {
         let words = shell::connection_words(&global.endpoints, env::args_os());
         let words: Vec<String> = words.iter().map(|word| shell::quote(word)).collect();
-        let command = |arguments: &str| format!("{} restore {arguments}", words.join(" "));
+        let command = |arguments: &str| format!("{} restore {arguments}{}", words.join(" "), self.directories);
         let close = RestoreClose {
             source: self.backup.arguments.clone(),
             takes_users: self.users.takes_backups,
@@ -242,6 +261,22 @@ impl Plan {
             display::seconds(restored.read_pause.as_secs_f64())
         ))
     }
+}
+
+/// Returns the consequences of `--empty` for a cluster whose archive reaches the revision `archived`.
+fn describe_empty(archived: i64, is_auth_enabled: bool) -> String {
+    let mut text =
+        "Warning: clients will see an empty store, which Kubernetes takes for the deletion of everything".to_owned();
+    if archived > 1 {
+        text = format!(
+            "{text}. The archive has data up to revision {archived}. To restore that later, take its timeline from \
+             `dipperctl snapshot list` for --cluster"
+        );
+    }
+    if !is_auth_enabled {
+        text += ". Authentication is disabled";
+    }
+    text
 }
 
 /// Returns a sentence on the cluster's state after a failure. `repeat` is this command.

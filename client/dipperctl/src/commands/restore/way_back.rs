@@ -52,6 +52,7 @@ const ARCHIVE_AWAITED: Duration = Duration::from_secs(12);
 const ARCHIVE_FAILING_AFTER: Duration = Duration::from_mins(1);
 const ARCHIVE_GAP: &str = "Warning: the cluster's archive lacks its last changes, and will have a gap there";
 const ARCHIVE_POLL_EVERY: Duration = Duration::from_millis(100);
+const UNKNOWN_IDENTITY: &str = " --identity KEYFILE";
 /// Number of attempts to save the snapshot, whose member may fail meanwhile.
 const SAVE_ATTEMPTS: usize = 5;
 
@@ -63,6 +64,8 @@ pub enum WayBack {
         file: Target,
         /// The archive that may make the file unnecessary, and the revision that was restored from it.
         archive: Option<(Location, i64)>,
+        /// The reason why the archive cannot replace the file, if it was tried.
+        archive_fault: Option<String>,
         /// Clients of the members that report an archive which keeps up.
         archivers: Vec<Client>,
         is_empty: bool,
@@ -88,7 +91,7 @@ impl Target {
         let (extension, arguments) = match &recipients {
             None => ("db", String::new()),
             Some(recipients) if identities.opens(recipients) => ("db.age", identity_arguments(location)?),
-            Some(_) => ("db.age", " --identity KEYFILE".to_owned()),
+            Some(_) => ("db.age", UNKNOWN_IDENTITY.to_owned()),
         };
         let time = timestamp::format(unix_ms() as u64).replace([':', '-'], "");
         Ok(Self {
@@ -96,6 +99,17 @@ impl Target {
             recipients,
             arguments,
         })
+    }
+
+    fn describe(&self) -> String {
+        let path = self.path.display();
+        match &self.recipients {
+            None => format!("in {path}"),
+            Some(keys) if self.arguments == UNKNOWN_IDENTITY => format!(
+                "in {path}. It is encrypted to {keys}, and going back needs a private key that --identity does not have"
+            ),
+            Some(_) => format!("in {path}, which is encrypted"),
+        }
     }
 }
 
@@ -121,11 +135,13 @@ impl WayBack {
         let may_use_archive =
             !archivers.is_empty() && location.from.is_some() && is_default_directory && !replaces_users;
         let mut archive = None;
+        let mut archive_fault = None;
         if may_use_archive && !is_empty {
             let own = location.without_cluster();
             match restore_end(client, &own, selection.scratch_dir.clone()).await {
                 Ok(revision) => archive = Some((own, revision)),
-                Err(failure) => print_note(&format!("The archive is no way back: {}", failure.message)),
+                // The advice after the first sentence is for a command that needs this archive.
+                Err(failure) => archive_fault = failure.message.split(". ").next().map(str::to_owned),
             }
         }
         if archive.is_none() && !is_empty {
@@ -134,6 +150,7 @@ impl WayBack {
         Ok(Self::Planned {
             file,
             archive,
+            archive_fault,
             archivers,
             is_empty,
             replaces_users,
@@ -148,15 +165,23 @@ impl WayBack {
                 display::escape(arguments)
             ),
             Self::Planned { is_empty: true, .. } => "The cluster is empty, so no state needs to be saved".to_owned(),
-            Self::Planned { file, archive, .. } => format!(
-                "The present state is saved first, {}in {}",
-                if archive.is_some() {
-                    "in the archive or else "
-                } else {
-                    ""
-                },
-                file.path.display()
+            Self::Planned {
+                file, archive: Some(_), ..
+            } => {
+                format!(
+                    "The present state is saved first, in the archive or else {}",
+                    file.describe()
+                )
+            }
+            Self::Planned {
+                file,
+                archive_fault: Some(fault),
+                ..
+            } => format!(
+                "The archive cannot undo this restore: {fault}\nThe present state is saved first, {}",
+                file.describe()
             ),
+            Self::Planned { file, .. } => format!("The present state is saved first, {}", file.describe()),
         }
     }
 
