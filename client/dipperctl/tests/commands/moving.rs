@@ -272,6 +272,6 @@ async fn stray_write_to_etcd_destination_aborts_move() {
     client.put("last", "ours").await.unwrap();
     destination.client().put("last", "else").await.unwrap();
     let output = refusal(&["--endpoints", &from, "move", &destination.endpoints()]);
-    assert_contains(&output, "the clusters differ: the source has \"last\"");
+    assert_contains(&output, "the clusters differ: both have \"last\"");
     client.put("last", "still").await.unwrap();
 }
