@@ -69,7 +69,8 @@ impl Location {
         }
     }
 
-    /// Selects the timeline that holds the time of `until`, if only one with data does and `--cluster` is not given.
+    /// Selects the timeline that holds the time of `until`, if only one with data does and `--cluster` is not given. Fails
+    /// if none of several does.
     pub async fn or_holding(mut self, until: Until) -> Result<Self, Failure> {
         let (Some(location), None, Until::Time(time_ms)) = (&self.from, &self.cluster, until) else {
             return Ok(self);
@@ -88,10 +89,20 @@ impl Location {
                 Err(_) => return Ok(self),
             }
         }
-        if let [id] = holders[..] {
-            let time = timestamp::format(time_ms);
-            print_note(&format!("Using --cluster {id:016x}, the timeline that holds {time}"));
-            self.cluster = Some(format!("{id:016x}"));
+        let time = timestamp::format(time_ms);
+        match holders[..] {
+            [id] => {
+                print_note(&format!("Using --cluster {id:016x}, the timeline that holds {time}"));
+                self.cluster = Some(format!("{id:016x}"));
+            }
+            [] if !may_be_archived_soon(time_ms) => {
+                let text = format!(
+                    "cannot read {time}: no timeline holds data of that time. `dipperctl snapshot list --from {location}` \
+                     shows the times that can be restored"
+                );
+                return Err(Failure::new(Exit::Error, text));
+            }
+            _ => {}
         }
         Ok(self)
     }
@@ -241,10 +252,9 @@ impl Reader {
     /// Returns the exact position for `until`. Waits if that is so recent that a live cluster may yet archive it.
     pub fn resolve(&self, until: Until) -> Result<Target, Failure> {
         let polls = 2 * HEARTBEAT_INTERVAL.as_millis() / POLL_INTERVAL.as_millis();
-        let age = |time_ms: u64| Duration::from_millis((host::unix_ms() as u64).saturating_sub(time_ms));
         for poll in 0..polls {
             match (self.runtime.block_on(self.timeline.resolve(until)), until) {
-                (Err(Error::Missing(_)), Until::Time(time_ms)) if age(time_ms) < 2 * HEARTBEAT_INTERVAL => {
+                (Err(Error::Missing(_)), Until::Time(time_ms)) if may_be_archived_soon(time_ms) => {
                     if poll == 0 {
                         print_note(&format!(
                             "Waiting for the archive to reach {}",
@@ -402,6 +412,11 @@ impl Reader {
         }
         Ok(entries.gaps().to_vec())
     }
+}
+
+/// Returns whether a live cluster may not have archived the Unix time `time_ms` yet.
+fn may_be_archived_soon(time_ms: u64) -> bool {
+    Duration::from_millis((host::unix_ms() as u64).saturating_sub(time_ms)) < 2 * HEARTBEAT_INTERVAL
 }
 
 /// Returns the options of a scratch store. It is mostly read once and in order, so a large cache would only take memory.
