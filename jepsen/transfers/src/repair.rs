@@ -18,6 +18,8 @@ use crate::{
 const COMMANDS_MAX: usize = 6;
 /// Maximum number of turns of one command.
 const TURNS_MAX: usize = 200;
+/// Number of turns after which time passes, because a command may wait for a grace period that the repair has begun.
+const TURNS_BEFORE_WAITING: usize = 50;
 /// Number of times that all clusters are visited, because one move may wait for another.
 const ROUNDS: usize = 4;
 
@@ -136,7 +138,9 @@ fn follow_advice(world: &mut World, mut invocation: Invocation, round: usize) ->
         let mut command = world.start(invocation.clone());
         let mut turns = 0..TURNS_MAX;
         let outcome = loop {
-            turns.next().ok_or("a command does not end")?;
+            if turns.next().ok_or("a command does not end")? >= TURNS_BEFORE_WAITING {
+                world.pass_time()?;
+            }
             if let Some(outcome) = world.turn(&mut command)? {
                 break outcome;
             }

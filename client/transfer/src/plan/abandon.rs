@@ -119,12 +119,11 @@ fn whole(command: &Command, stage: &Stage, source: &Cluster, probe: &Probe) -> R
         }
     };
     // The revision rises before the last alarm is cleared, or together with that.
-    let raised = alarms.iter().position(|id| proto::move_alarm::is_of_move(*id));
-    let raised = raised.filter(|_| source.keeps_transfers() && command.revision_bump > 0 && !is_untouched);
-    let id = alarms.remove(raised.unwrap_or(0));
-    let first = match raised {
-        Some(_) => raise(command, Cause::ClearsAlarm(id)),
-        None => clear(id),
+    let id = alarms.remove(0);
+    let first = if source.keeps_transfers() && command.revision_bump > 0 && !is_untouched {
+        raise(command, Cause::ClearsAlarm(id))
+    } else {
+        clear(id)
     };
     Ok(first.then(Stage::Fenced(alarms)))
 }

@@ -10,9 +10,6 @@ use proto::{
     restore::RestoreStatusResponse,
 };
 
-/// The member ID of the alarm with which release 0.6 closed a source, which may still be closed.
-const ALARM_OF_ANY_MOVE: u64 = 0;
-
 /// The result of observing a cluster. Each error is that of the failed request.
 #[derive(Clone, Debug)]
 pub enum Probe {
@@ -35,7 +32,7 @@ pub struct Cluster {
     pub custody: Custody,
     /// The member IDs of the alarms with which moves have closed it.
     pub closures: Vec<u64>,
-    /// A member that has the alarm CORRUPT.
+    /// A member that has the alarm CORRUPT, or 0 if the cluster could not tell which is corrupt.
     pub corrupt_member: Option<u64>,
     /// Whether it has never had a key, and has no lease.
     pub is_unwritten: bool,
@@ -55,7 +52,7 @@ impl Cluster {
         let corrupt = alarms.iter().filter(|alarm| alarm.alarm() == AlarmType::Corrupt);
         let (closures, others): (Vec<u64>, Vec<u64>) = corrupt
             .map(|alarm| alarm.member_id)
-            .partition(|id| *id == ALARM_OF_ANY_MOVE || move_alarm::is_of_move(*id));
+            .partition(|id| move_alarm::is_of_move(*id));
         Self {
             id: header.cluster_id,
             revision: header.revision,
@@ -127,7 +124,7 @@ impl Cluster {
 
     /// Returns those of its alarms that may belong to a move to the cluster `destination_id`.
     pub(super) fn closures_for(&self, destination_id: u64) -> Vec<u64> {
-        let is_own = |id: &u64| *id == ALARM_OF_ANY_MOVE || move_alarm::is_of_move_to(*id, destination_id);
+        let is_own = |id: &u64| move_alarm::is_of_move_to(*id, destination_id);
         self.closures.iter().copied().filter(is_own).collect()
     }
 

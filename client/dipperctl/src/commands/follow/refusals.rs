@@ -77,13 +77,14 @@ fn text(refusal: &Refusal, suggest: &Suggestions<'_>) -> String {
             suggest.source()
         ),
         Refusal::SourceCorrupt(member) => format!(
-            "member {member:x} of the source has the alarm CORRUPT, so its data may be wrong. Replace that member first"
+            "the source has the alarm CORRUPT for member {member:x}, so its data may be wrong. Repair that first; \
+             `dipperctl doctor` there has the steps"
         ),
         Refusal::SourceFollows => {
             "the source follows another cluster. Use that one, or open this one with `dipperctl follow --end`".to_owned()
         }
         Refusal::Restoring(side) => format!(
-            "a restore or a fill has closed the {}, and has not finished. Run `dipperctl doctor` there for the next step",
+            "the {} is closed until a restore or a fill has finished. Run `dipperctl doctor` there for the next step",
             name(*side)
         ),
         Refusal::Busy(side, moved) => format!(
@@ -170,8 +171,8 @@ fn text(refusal: &Refusal, suggest: &Suggestions<'_>) -> String {
              source. Otherwise run {run} to reopen the source, then start the move again"
         ),
         Refusal::OtherDestination(endpoints) => format!(
-            "the source has closed the keys, but for a move to another cluster than this destination{}. Check the \
-             endpoints. If that cluster is lost, name it as the destination of `move --abandon`",
+            "a move has closed the source's keys, but for another cluster than this destination{}. Check the endpoints, \
+             with `dipperctl doctor` on the source. If that cluster is lost, name it as the destination of `move --abandon`",
             at(endpoints)
         ),
         Refusal::Unverified => format!(
