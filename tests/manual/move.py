@@ -68,5 +68,5 @@ def follow_archive(source: Cluster, standby: Cluster) -> None:
     standby.await_value("last")
     workstation.run("sudo kill -9 $!; wait $! || true")
     source.on_all("sudo systemctl kill dipper")
-    workstation.run(MOVE.block("When the source is lost"))
+    workstation.run(backup.as_archive_reader(MOVE.block("When the source is lost"), ARCHIVE))
     standby.put("open")
