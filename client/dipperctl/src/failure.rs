@@ -1,6 +1,6 @@
 //! Command failures: etcdctl's exit codes and its one-line message on standard error.
 
-use std::{error, fmt};
+use std::{error, fmt, io, path::Path};
 
 use dipper_client::{Code, Error, ServerError};
 use host::{StartError, snapshots::FileError};
@@ -96,6 +96,10 @@ impl Failure {
 
     pub fn input(message: impl Into<String>) -> Self {
         Self::new(Exit::InvalidInput, message)
+    }
+
+    pub fn of_file(path: &Path, error: &io::Error) -> Self {
+        Self::new(Exit::Io, format!("{}: {error}", path.display()))
     }
 }
 

@@ -133,6 +133,7 @@ fn closed_cluster_is_filled_by_a_move() {
     fill(&source, 0, "moved");
     let moved = contents(&source, 0);
     let site = wiped_manual_cluster(1).0.start();
+    assert_awaits_restore(&site);
     source.run(0, &format!("move {}", site.cluster.client_url(0)));
     assert_eq!(contents(&site, 0), moved);
 }

@@ -36,7 +36,7 @@ impl Keygen {
         let pair = KeyPair::generate(kind);
         let mut output = create_beside(&self.file)?;
         let written = output.write_all(pair.identity_file().as_bytes());
-        written.map_err(|error| io_failure(&self.file, &error))?;
+        written.map_err(|error| Failure::of_file(&self.file, &error))?;
         persist(output, &self.file)?;
         print_note(&format!(
             "Private key saved at {}. Keep a copy outside the cluster: encrypted backups cannot be restored without \
@@ -62,7 +62,7 @@ impl Decrypt {
     /// Runs the command. Must be called outside a Tokio runtime.
     pub fn run(self) -> Result<(), Failure> {
         let Self { file, output, identity } = self;
-        let Some(encrypted) = Encrypted::open(&file).map_err(|error| io_failure(&file, &error))? else {
+        let Some(encrypted) = Encrypted::open(&file).map_err(|error| Failure::of_file(&file, &error))? else {
             return Err(Failure::input(format!(
                 "{} is not an encrypted backup: it has no age header. If it is a snapshot, use it as it is",
                 file.display()
@@ -136,12 +136,12 @@ fn create_beside(path: &Path) -> Result<NamedTempFile, Failure> {
         .prefix("dipperctl-")
         .suffix(".part")
         .tempfile_in(directory_of(path));
-    created.map_err(|error| io_failure(path, &error))
+    created.map_err(|error| Failure::of_file(path, &error))
 }
 
 /// Durably renames `file` to `path`, unless that exists.
 fn persist(file: NamedTempFile, path: &Path) -> Result<(), Failure> {
-    let failed = |error: io::Error| io_failure(path, &error);
+    let failed = |error: io::Error| Failure::of_file(path, &error);
     file.as_file().sync_all().map_err(failed)?;
     file.persist_noclobber(path).map_err(|failure| failed(failure.error))?;
     sync_dir(directory_of(path)).map_err(failed)
@@ -150,8 +150,4 @@ fn persist(file: NamedTempFile, path: &Path) -> Result<(), Failure> {
 fn directory_of(path: &Path) -> &Path {
     let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     parent.unwrap_or(Path::new("."))
-}
-
-fn io_failure(path: &Path, error: &io::Error) -> Failure {
-    Failure::new(Exit::Io, format!("{}: {error}", path.display()))
 }

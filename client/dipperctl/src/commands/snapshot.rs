@@ -130,7 +130,7 @@ impl Save {
 
 /// Returns the server's version. Without a quorum or after a move, it keeps the snapshot beside `path` and fails.
 pub async fn save(global: &Global, path: &Path, recipients: Option<&Recipients>) -> Result<String, Failure> {
-    let failed = |error: io::Error| Failure::new(Exit::Io, format!("{}: {error}", path.display()));
+    let failed = |error: io::Error| Failure::of_file(path, &error);
     let interrupted = |error: Error| Failure::new(Exit::Interrupted, Failure::from(error).message);
     let mut file = NewFile::create(path).map_err(failed)?;
     let (began, limit) = (Instant::now(), global.command_timeout.unwrap_or(Duration::MAX));

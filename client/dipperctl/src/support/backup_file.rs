@@ -62,7 +62,7 @@ impl Plaintext {
         for _ in 0..=LAYERS_MAX {
             // This reports a missing file in etcd's words.
             let snapshot = SnapshotFile::find(&current)?.named(path);
-            let mut input = BufReader::new(File::open(&current).map_err(|error| unreadable(path, &error))?);
+            let mut input = BufReader::new(File::open(&current).map_err(|error| Failure::of_file(path, &error))?);
             let Some(layer) = Layer::of(&mut input, path)? else {
                 return Ok(Self { snapshot, _copy: copy });
             };
@@ -93,7 +93,7 @@ impl Plaintext {
 impl Layer {
     /// Returns the outermost encoding of `input`, or `None` if it may be a snapshot.
     fn of(input: &mut BufReader<File>, path: &Path) -> Result<Option<Self>, Failure> {
-        let failed = |error| unreadable(path, &error);
+        let failed = |error| Failure::of_file(path, &error);
         if !input.get_ref().metadata().map_err(failed)?.is_file() {
             return Ok(Some(Self::Pipe));
         }
@@ -170,14 +170,10 @@ fn unzip(input: impl Read + io::Seek, to: &mut ScratchFile, path: &Path) -> Resu
 fn unpack(mut input: impl Read, to: &mut ScratchFile, path: &Path) -> Result<(), Failure> {
     match io::copy(&mut input, to) {
         Ok(_) => Ok(()),
-        Err(error) if error.raw_os_error().is_some() => Err(unreadable(path, &error)),
+        Err(error) if error.raw_os_error().is_some() => Err(Failure::of_file(path, &error)),
         Err(error) => {
             let text = format!("{} is damaged: {error}. Use another backup", path.display());
             Err(Failure::new(Exit::Error, text))
         }
     }
-}
-
-fn unreadable(path: &Path, error: &io::Error) -> Failure {
-    Failure::new(Exit::Io, format!("{}: {error}", path.display()))
 }

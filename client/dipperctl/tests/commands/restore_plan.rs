@@ -1,4 +1,4 @@
-//! What `dipperctl restore` finds out before it deletes a key: whose backup it has, what it changes, and the way back.
+//! The checks of `dipperctl restore` before it deletes a key: the backup's cluster, the changes, and the way back.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 

@@ -15,7 +15,10 @@ use archive::{Archive, Error};
 use host::{Cause, ClusterId, MemberId, StartError, data_dir::holds_member};
 use slog::{Logger, warn};
 
-use super::{archive_storage::within, joining::request_members};
+use super::{
+    archive_storage::within,
+    joining::{JoinUrls, request_members},
+};
 use crate::{
     config::{ClusterState, Config},
     peer::Credentials,
@@ -33,21 +36,19 @@ pub fn close_beside_archive(config: &mut Config, credentials: &Credentials, logg
     if !is_founder || config.awaits_restore_above.is_some() {
         return Ok(());
     }
-    let urls = config.initial_cluster.iter().flat_map(|member| &member.peer_urls);
-    let mut urls: Vec<String> = urls.map(|url| url.as_str().to_owned()).collect();
-    let found = within(archive, ARCHIVE_TIMEOUT, own_timeline(archive, &urls));
-    if found == Ok(None) {
+    let has_data = within(archive, ARCHIVE_TIMEOUT, has_data_of(archive, config));
+    if has_data == Ok(false) {
         return Ok(());
     }
-    urls.retain(|url| config.own_peer_urls().iter().all(|own| own.as_str() != url));
-    let peers = request_members(&urls, credentials).filter_map(|(_, page)| page.ok());
+    let others = JoinUrls::of(config, credentials).others;
+    let peers = request_members(&others, credentials).filter_map(|(_, page)| page.ok());
     let running: Vec<ClusterId> = peers.map(|page| ClusterId(page.cluster_id)).collect();
     let ids: Vec<MemberId> = config.initial_cluster.iter().map(|member| member.id).collect();
     // The peers may have founded the cluster long ago, and then written the archive.
     if running.contains(&ClusterId::of_initial(&ids)) {
         return Ok(());
     }
-    if let Err(error) = found
+    if let Err(error) = has_data
         && !running.contains(&ClusterId::of_closed(&ids, 0))
     {
         let text = format!(
@@ -62,13 +63,14 @@ pub fn close_beside_archive(config: &mut Config, credentials: &Credentials, logg
     Ok(())
 }
 
-/// Returns a timeline with data that a member at one of `peer_urls` has belonged to.
-async fn own_timeline(archive: &Archive, peer_urls: &[String]) -> Result<Option<u64>, Error> {
+/// Returns whether a timeline has data of a member at one of the peer URLs in `--initial-cluster`.
+async fn has_data_of(archive: &Archive, config: &Config) -> Result<bool, Error> {
     for timeline in archive.timelines().await? {
         let listed = timeline.peer_urls().await?;
-        if peer_urls.iter().any(|url| listed.contains(url)) && timeline.highest_revision().await? > 1 {
-            return Ok(Some(timeline.id()));
+        let mut urls = config.initial_cluster.iter().flat_map(|member| &member.peer_urls);
+        if urls.any(|url| listed.contains(url.as_str())) && timeline.highest_revision().await? > 1 {
+            return Ok(true);
         }
     }
-    Ok(None)
+    Ok(false)
 }

@@ -73,7 +73,7 @@ struct Listed {
 #[derive(Clone)]
 pub struct JoinUrls {
     own: Vec<Url>,
-    others: Vec<String>,
+    pub(super) others: Vec<String>,
     credentials: Credentials,
 }
 

@@ -134,7 +134,7 @@ impl Losses {
             return self.deleted.add(&own.key);
         };
         self.common += 1;
-        // A restore may have given an unchanged key another lease ID.
+        // The lease is left out, because a restore may have given an unchanged key another lease ID.
         if (saved.create_revision, saved.mod_revision, &saved.value)
             != (own.create_revision, own.mod_revision, &own.value)
         {

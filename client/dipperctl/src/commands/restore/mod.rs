@@ -114,7 +114,8 @@ impl Restore {
         destination::one_cluster(global).await?;
         let status = restore::status(client).await?;
         restore::check_replaceable(client, &status).await?;
-        if self.selection.empty && !(restore::is_cleared(&status) && users::is_new(client, &status).await?) {
+        let is_new = users::is_new(client, &status).await?;
+        if self.selection.empty && !(restore::is_cleared(&status) && is_new) {
             let text = "--empty opens only a new cluster that awaits a restore, and this is not one";
             return Err(Failure::new(Exit::Error, text));
         }
@@ -130,7 +131,7 @@ impl Restore {
                 members: client.member_list().await?.members,
             },
             needs_auth,
-            needs_latest_users: self.users.is_none() && users::is_new(client, &status).await?,
+            needs_latest_users: self.users.is_none() && is_new,
         };
         let mut backup = self.selection.read(purpose).await?;
         // The printed command must repeat the operator's decisions too.

@@ -62,10 +62,9 @@ pub enum WayBack {
     Recorded(String),
     Planned {
         file: Target,
-        /// The archive that may make the file unnecessary, and the revision that was restored from it.
-        archive: Option<(Location, i64)>,
-        /// The reason why the archive cannot replace the file, if it was tried.
-        archive_fault: Option<String>,
+        /// If the archive was tried: its location and the revision that was restored from it, or the reason why it cannot
+        /// replace the file.
+        archive: Option<Result<(Location, i64), String>>,
         /// Clients of the members that report an archive which keeps up.
         archivers: Vec<Client>,
         is_empty: bool,
@@ -134,23 +133,22 @@ impl WayBack {
         // The members report only the archive's revision, which says nothing of the last changes to users.
         let may_use_archive =
             !archivers.is_empty() && location.from.is_some() && is_default_directory && !replaces_users;
-        let mut archive = None;
-        let mut archive_fault = None;
-        if may_use_archive && !is_empty {
+        let archive = if may_use_archive && !is_empty {
             let own = location.without_cluster();
-            match restore_end(client, &own, selection.scratch_dir.clone()).await {
-                Ok(revision) => archive = Some((own, revision)),
+            Some(match restore_end(client, &own, selection.scratch_dir.clone()).await {
+                Ok(revision) => Ok((own, revision)),
                 // The advice after the first sentence is for a command that needs this archive.
-                Err(failure) => archive_fault = failure.message.split(". ").next().map(str::to_owned),
-            }
-        }
-        if archive.is_none() && !is_empty {
+                Err(failure) => Err(failure.message.split(". ").next().unwrap_or_default().to_owned()),
+            })
+        } else {
+            None
+        };
+        if !matches!(archive, Some(Ok(_))) && !is_empty {
             check_file(&file.path, status.live_bytes)?;
         }
         Ok(Self::Planned {
             file,
             archive,
-            archive_fault,
             archivers,
             is_empty,
             replaces_users,
@@ -165,23 +163,18 @@ impl WayBack {
                 display::escape(arguments)
             ),
             Self::Planned { is_empty: true, .. } => "The cluster is empty, so no state needs to be saved".to_owned(),
-            Self::Planned {
-                file, archive: Some(_), ..
-            } => {
-                format!(
-                    "The present state is saved first, in the archive or else {}",
-                    file.describe()
-                )
+            Self::Planned { file, archive, .. } => {
+                let file = file.describe();
+                match archive {
+                    None => format!("The present state is saved first, {file}"),
+                    Some(Ok(_)) => format!("The present state is saved first, in the archive or else {file}"),
+                    Some(Err(fault)) => {
+                        format!(
+                            "The archive cannot undo this restore: {fault}\nThe present state is saved first, {file}"
+                        )
+                    }
+                }
             }
-            Self::Planned {
-                file,
-                archive_fault: Some(fault),
-                ..
-            } => format!(
-                "The archive cannot undo this restore: {fault}\nThe present state is saved first, {}",
-                file.describe()
-            ),
-            Self::Planned { file, .. } => format!("The present state is saved first, {}", file.describe()),
         }
     }
 
@@ -210,7 +203,7 @@ impl WayBack {
         // The clear discards the changes that the archive still lacks, so wait for it in either case.
         let archived = async { !archivers.is_empty() && await_archive(archivers, revision).await };
         let saved = save(filling, global, file);
-        let Some((location, restored)) = archive else {
+        let Some(Ok((location, restored))) = archive else {
             let users = if replaces_users { Users::Backup.argument() } else { "" };
             return Ok(tokio::join!(saved, archived).0? + users);
         };
