@@ -159,6 +159,13 @@ impl Pair {
         Self { source, destination }
     }
 
+    /// Closes the source, like a `move` that is killed after its first step.
+    async fn close_source(&self) {
+        let destination = self.destination.client.get("any").await.unwrap().header.unwrap();
+        let alarm = proto::move_alarm::id(destination.cluster_id, 0);
+        self.source.raise(AlarmType::Corrupt, alarm).await;
+    }
+
     /// Returns the names of the clusters that accept a write. The write creates no revision.
     async fn open(&self) -> Vec<&'static str> {
         let mut open = Vec::new();
@@ -342,7 +349,7 @@ async fn source_moves_to_only_one_of_two_destinations() {
     assert_contains(&moving.failure().await, "to a different cluster");
     for option in ["--resume", "--abandon"] {
         let output = refusal(&["--endpoints", &pair.source.url, "move", option, &other.url]);
-        assert_contains(&output, "for a move to another cluster");
+        assert_contains(&output, "for another cluster than this destination");
     }
     other.client.put("a", "3").await.unwrap_err();
     assert_eq!(pair.open().await, ["destination"]);
@@ -355,7 +362,7 @@ async fn resumed_move_copies_leases_that_the_destination_lacks() {
     let destination = pair.source.destination(&Kind::Dipper, &[]);
     let pair = Pair { destination, ..pair };
     let lease = pair.source.client.lease_grant(600).await.unwrap().id;
-    pair.source.raise(AlarmType::Corrupt, 0).await;
+    pair.close_source().await;
     pair.run("Finish the move", true);
     pair.source.assert_moved_to(&pair.destination);
     pair.destination.client.put("b", "1").lease(lease).await.unwrap();
@@ -366,7 +373,7 @@ async fn move_refuses_to_resume_with_an_open_destination_that_has_other_data() {
     let pair = Pair::start().await;
     dipperctl(&["follow", "--end", "--force", "--bump-revision=0", &pair.destination.url]);
     pair.destination.client.put("b", "1").await.unwrap();
-    pair.source.raise(AlarmType::Corrupt, 0).await;
+    pair.close_source().await;
     assert_contains(&pair.run("Finish the move", false), "it has no record of this move");
 }
 
@@ -391,7 +398,7 @@ async fn move_finishes_if_its_output_is_closed() {
 #[tokio::test]
 async fn move_refuses_to_resume_if_the_destination_lacks_revisions() {
     let pair = Pair::start().await;
-    pair.source.raise(AlarmType::Corrupt, 0).await;
+    pair.close_source().await;
     for heading in ["If the move stops", "Finish the move"] {
         let output = pair.run(heading, false);
         assert_contains(&output, "neither accepts writes");
