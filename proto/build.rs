@@ -59,6 +59,7 @@ fn main() -> io::Result<()> {
     prost.boxed(".dipper.node.PrefixMove.arrival");
     prost.boxed(".dipper.node.Follow.opening");
     prost.boxed(".dipper.node.MoveStep.step.receive");
+    prost.boxed(".dipper.node.RestoreStep.step.stage");
     prost.extern_path(".dipper.node.ReplicatedTxn", "crate::ReplicatedTxn");
     let out = PathBuf::from(env::var("OUT_DIR").map_err(io::Error::other)?);
     fs::write(out.join("descriptors.bin"), compiler.encode_file_descriptor_set())?;

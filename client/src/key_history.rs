@@ -3,9 +3,10 @@
 //! Dipper only: etcd returns `Unimplemented`.
 
 use proto::history::{
-    KeyHistoryRequest, KeyHistoryResponse, RangeHistoryRequest, RangeHistoryResponse, RevisionAtRequest,
-    RevisionAtResponse, history_client::HistoryClient,
+    KeyHistoryRequest, KeyHistoryResponse, ListRestoresRequest, RangeHistoryRequest, RangeHistoryResponse,
+    RevisionAtRequest, RevisionAtResponse, history_client::HistoryClient,
 };
+use proto::node::RestoreRecord;
 
 use crate::{
     Client, Error,
@@ -26,6 +27,19 @@ impl Client {
             |endpoint, attempt| async move { history(&endpoint).revision_at(request_under(request, attempt)).await },
         )
         .await
+    }
+
+    /// Returns the last 10 restores into the running cluster, oldest first. Dipper 0.8 and later only.
+    ///
+    /// A restore discards the writes since its backup, so anything that a program has derived from a revision below
+    /// [`RestoreRecord::revision`] may be outdated. Only root sees who ran a restore, and its files.
+    pub async fn restores(&self) -> Result<Vec<RestoreRecord>, Error> {
+        let response = self.read(|endpoint, attempt| async move {
+            history(&endpoint)
+                .list_restores(request_under(ListRestoresRequest {}, attempt))
+                .await
+        });
+        Ok(response.await?.restores)
     }
 
     /// Returns a key's most recent changes, newest first, with the time and author of each. Dipper only.

@@ -4,12 +4,13 @@
 
 /// The record of a restore, and its steps.
 pub use proto::node::{
-    Restore, RestoreClear, RestoreClose, RestoreLoad, RestoreOpen, RestoreStep, RestoreUsers, RestoredKey, Standby,
+    Restore, RestoreClear, RestoreClose, RestoreCommit, RestoreLoad, RestoreOpen, RestorePrepare, RestoreRecord,
+    RestoreStage, RestoreStep, RestoreUsers, RestoredBackup, RestoredKey, StagedChange, StagedChunk, Staging, Standby,
     restore::Phase, restore_step::Step,
 };
 use proto::restore::restoring_client::RestoringClient;
 /// The requests and responses of the `restore_` methods.
-pub use proto::restore::{ArchiveCheck, LeaseDigest, RestoreStatusRequest, RestoreStatusResponse, RestoreStepResponse};
+pub use proto::restore::{ArchiveCheck, RestoreStatusRequest, RestoreStatusResponse, RestoreStepResponse};
 
 use crate::{Client, Error, transport::attempt::request_under};
 

@@ -312,8 +312,8 @@ groups:
         annotations:
           summary: "{{ $labels.job }}: the cluster is closed until a restore finishes, so its clients get `no leader`"
           description: >-
-            Unless `dipperctl restore` is still running, run `dipperctl doctor` as root. It names the backup, and prints the
-            commands that finish the restore or go back (docs/reference/failures.md#during-a-restore).
+            Run `dipperctl doctor` as root. It names the backup, and says whether the cluster finishes the restore itself, or
+            which command does (docs/reference/failures.md#during-a-restore).
 
       - alert: dipperLeasesCannotExpire
         expr: max without (instance) (dipper_leases_postponed) > 0

@@ -55,7 +55,7 @@
 //! | lost-heartbeat-is-a-gap | a restore stops at a lost object although it needs none of its changes |
 //! | timelines-need-a-snapshot | a timeline that lost its snapshots is ignored, so an older one is restored |
 //!
-//! `jepsen/transfers` lists the bugs of moves and standbys.
+//! `jepsen/transfers` lists the bugs of moves, standbys and restores.
 
 #![allow(
     clippy::disallowed_types,

@@ -179,6 +179,13 @@ impl Command {
                 step: Some(Step::Load(load)),
                 ..
             })) => load.keys.iter_mut().map(|key| &mut key.value).collect(),
+            Some(Op::RestoreStep(RestoreStep {
+                step: Some(Step::Stage(stage)),
+                ..
+            })) => {
+                let changes = stage.chunk.iter_mut().flat_map(|chunk| &mut chunk.changes);
+                changes.map(|change| &mut change.value).collect()
+            }
             Some(Op::MoveStep(MoveStep {
                 step: Some(move_step::Step::Load(load)),
             })) => {
@@ -201,6 +208,19 @@ impl MoveStep {
     pub fn needs_transfers(&self) -> bool {
         use move_step::Step::{Announce, EndLeaseGrace, Receive};
         matches!(self.step, Some(Announce(_) | Receive(_) | EndLeaseGrace(_)))
+    }
+}
+
+impl RestoreStep {
+    /// Returns whether this step needs [`crate::STAGED_RESTORES_FROM`].
+    pub fn is_staged(&self) -> bool {
+        use Step::{Commit, Finish, Prepare, Stage, Swap};
+        matches!(self.step, Some(Prepare(_) | Stage(_) | Commit(_) | Swap(_) | Finish(_)))
+    }
+
+    /// Returns whether this step changes nothing that clients can see.
+    pub fn only_stages(&self) -> bool {
+        matches!(self.step, Some(Step::Prepare(_) | Step::Stage(_)))
     }
 }
 

@@ -39,8 +39,8 @@ impl Custody {
             _ if is_moved => Self::Moved,
             (Some(Phase::Closed), false) => Self::ClosedForRestore,
             (Some(Phase::Closed), true) => Self::ClosedForFill,
-            (Some(Phase::Clearing | Phase::Loading), false) => Self::Restoring,
-            (Some(Phase::Clearing | Phase::Loading), true) => Self::Filling,
+            (Some(Phase::Clearing | Phase::Loading | Phase::Swapping), false) => Self::Restoring,
+            (Some(Phase::Clearing | Phase::Loading | Phase::Swapping), true) => Self::Filling,
             (None | Some(Phase::Finished | Phase::Abandoned), false) => Self::Open,
             (None | Some(Phase::Finished | Phase::Abandoned), true) => Self::Standby,
         }
@@ -175,7 +175,7 @@ mod tests {
     #[test]
     fn each_custody_follows_from_its_records_and_admits_its_requests() {
         use Custody::{ClosedForFill, ClosedForRestore, Filling, Moved, Open, Restoring, Standby};
-        use Phase::{Abandoned, Clearing, Closed, Finished, Loading};
+        use Phase::{Abandoned, Clearing, Closed, Finished, Loading, Swapping};
         const ACCESSES: [Access; 5] = [
             Access::Read,
             Access::Inspect,
@@ -191,6 +191,7 @@ mod tests {
             (false, false, Some(Closed), ClosedForRestore, "++n+n"),
             (false, false, Some(Clearing), Restoring, "nnn+n"),
             (false, false, Some(Loading), Restoring, "nnn+n"),
+            (false, false, Some(Swapping), Restoring, "nnn+n"),
             (false, true, None, Standby, "++rrr"),
             (false, true, Some(Finished), Standby, "++rrr"),
             (false, true, Some(Closed), ClosedForFill, "++nrn"),

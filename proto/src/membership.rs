@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::node::{Member, Membership, Restore, restore::Phase};
+use crate::node::{Member, Membership, Restore, RestoreRecord, restore::Phase};
 
 impl Membership {
     /// Returns the member with this ID.
@@ -19,6 +19,23 @@ impl Membership {
     pub fn unfinished_restore(&self) -> Option<&Restore> {
         let is_unfinished = |restore: &&Restore| !matches!(restore.phase(), Phase::Finished | Phase::Abandoned);
         self.restore.as_ref().filter(is_unfinished)
+    }
+
+    /// Returns whether a restore or a fill has deleted keys, so that the cluster needs a command to open again.
+    pub fn is_cleared(&self) -> bool {
+        self.restore.as_ref().is_some_and(Restore::is_cleared)
+    }
+
+    /// Returns whether the members are writing the changes of a committed restore.
+    pub fn is_swapping(&self) -> bool {
+        self.restore
+            .as_ref()
+            .is_some_and(|restore| restore.phase() == Phase::Swapping)
+    }
+
+    /// Returns the records of the latest restores that have reopened the cluster, oldest first.
+    pub fn finished_restores(&self) -> impl DoubleEndedIterator<Item = &RestoreRecord> {
+        self.restores.iter().filter(|record| record.revision > 0)
     }
 
     /// Returns the time that a new leader adds to each TTL, because the leases have just come from an etcd that still
@@ -40,6 +57,28 @@ impl Membership {
         let position = |member: &Member| self.preferred_zones.iter().position(|zone| *zone == member.zone);
         let rank = self.member(id).and_then(position).unwrap_or(unlisted);
         if self.is_drained(id) { unlisted + 1 + rank } else { rank }
+    }
+}
+
+impl Restore {
+    /// See [`Membership::is_cleared`].
+    pub fn is_cleared(&self) -> bool {
+        matches!(self.phase(), Phase::Clearing | Phase::Loading)
+    }
+}
+
+impl RestoreRecord {
+    /// Returns this record without the fields that only root may see.
+    #[must_use]
+    pub fn redacted(&self) -> Self {
+        Self {
+            id: self.id,
+            replaced_revision: self.replaced_revision,
+            revision: self.revision,
+            time_ms: self.time_ms,
+            backup: self.backup,
+            ..Self::default()
+        }
     }
 }
 

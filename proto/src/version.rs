@@ -14,7 +14,7 @@
 //! | 8 | events that refer to the out-of-line value that they replace; hashes in the records of such values |
 //! | 9 | `CheckpointLeases`: the lease clock and the starts of long leases; `MoveStep`: moves of key prefixes |
 //! | 10 | `RaiseRevision`: raising the revision of a running cluster; `RestoreStep`: restoring into one; moves that time out, or arrive in a cluster in use; peers must prove the join secret; a paused member may discard its state |
-//! | 11 | records of moves on both clusters; a grace period for the leases that came from etcd; raising the revision of a source that is reopened |
+//! | 11 | records of moves on both clusters; a grace period for the leases that came from etcd; raising the revision of a source that is reopened; staged restores, and the record of restores |
 //!
 //! A member runs only beside this release and the last, so every peer supports [`OLDEST_PEER_VERSION`]. A cluster is
 //! still below that version when it is new or restored, or when all its members have skipped a release.
@@ -36,6 +36,7 @@ pub const NEWEST_FEATURES: &[&str] = &[
     "the record of a move, by which move --remove-copy and --resume recognize the destination",
     "the grace period of the leases that a move brings from etcd",
     "raising the revision of a whole cluster that move --abandon --force reopens",
+    "restores that prepare while the cluster serves, and the record of restores",
 ];
 
 /// The version of a restored cluster. It never changes, because the members of one cluster may be restored by different
@@ -89,3 +90,6 @@ pub const LEAVES_OUT_FROM: u32 = 10;
 
 /// First cluster version in which both clusters keep a record of a move, and leases can have a grace period.
 pub const TRANSFERS_FROM: u32 = 11;
+
+/// First cluster version in which a restore is staged while the cluster serves, and is recorded.
+pub const STAGED_RESTORES_FROM: u32 = 11;

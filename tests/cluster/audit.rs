@@ -31,13 +31,14 @@ const ALWAYS: &str = "MemberAdd MemberRemove MemberUpdate MemberPromote Alarm De
     AuthEnable Authenticate UserAdd UserDelete UserChangePassword UserGrantRole UserRevokeRole RoleAdd RoleDelete \
     RoleGrantPermission RoleRevokePermission MemberReplace ZonePrefer ZoneDrain ZoneUndrain Follow MoveStep \
     RaiseRevision Recover RestoreStep AuthDisable";
-const NEVER: [Rpc; 6] = [
+const NEVER: [Rpc; 7] = [
     Rpc::MemberList,
     Rpc::Status,
     Rpc::AuthStatus,
     Rpc::ZoneList,
     Rpc::Look,
     Rpc::ListMoved,
+    Rpc::ListRestores,
 ];
 
 /// Returns all RPCs, with the one that disables authentication last.

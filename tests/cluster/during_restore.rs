@@ -5,15 +5,21 @@ mod archive;
 mod clients;
 mod founding;
 mod members;
+mod record;
 mod reports;
+
+use std::process::{Command, Stdio};
 
 use dipper_client::{
     Client,
     restore::{Phase, RestoreClear, RestoreClose, RestoreStatusRequest, RestoreStep, Step},
 };
 use testkit::{
+    copies::State,
+    ctl::dipperctl_path,
+    process::KillOnDrop,
     rpc::block_on,
-    site::{STEP, Site},
+    site::{PASSWORD, STEP, Site},
     wait::wait_for,
 };
 
@@ -59,7 +65,12 @@ impl Stalled {
     }
 }
 
-/// Writes keys without a lease through member `i`. A restore keeps their records exactly.
+/// Returns the state of member `i` that a restore must bring back.
+fn restorable(site: &Site, i: usize) -> State {
+    State::with_logins(site.cluster.client_url(i), &[("root", PASSWORD)]).without_numbering()
+}
+
+/// Writes keys without a lease through member `i`.
 fn fill(site: &Site, i: usize, round: &str) {
     let client = site.client(i);
     block_on(async {
@@ -79,6 +90,29 @@ fn save(site: &Site) -> String {
 /// Runs `dipperctl restore` through member 0.
 fn restore(site: &Site, backup: &str) -> String {
     site.run(0, &format!("restore {backup} --yes --undo-dir {}", site.path("")))
+}
+
+/// Starts a restore that stays closed for the holder of a lock, and returns once it is committed.
+fn restore_slowly(site: &Site, backup: &str, closed_for_s: i64) -> KillOnDrop {
+    let client = site.client(0);
+    let lease = block_on(client.lease_grant(3 * closed_for_s)).unwrap().id;
+    block_on(client.put(format!("slow/{lease:x}"), "").lease(lease).send()).unwrap();
+    let mut command = Command::new(dipperctl_path());
+    command.args(["--endpoints", site.cluster.client_url(0), "restore", backup, "--yes"]);
+    command.args(["--lock-wait", &format!("{closed_for_s}s"), "--undo-dir", &site.path("")]);
+    // A killed command leaves its scratch data behind.
+    command.env("TMPDIR", site.cluster.directory());
+    let child = KillOnDrop(command.stdout(Stdio::piped()).spawn().unwrap());
+    wait_for("the commit", || {
+        let status = block_on(client.restore_status(RestoreStatusRequest::default())).unwrap();
+        status.restore.is_some_and(|restore| restore.phase() == Phase::Swapping)
+    });
+    child
+}
+
+/// Ends the lock of [`restore_slowly`].
+fn release_slow_lock(site: &Site, i: usize) {
+    block_on(site.client(i).delete("slow/").prefix().send()).unwrap();
 }
 
 /// Returns the path of a new directory of the test.

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"os"
-	"path/filepath"
 	"strings"
 	"time"
 
@@ -18,12 +17,8 @@ import (
 	"k8s.io/client-go/dynamic"
 )
 
-const (
-	// staysClosedFor outlasts the 10 s after which the controller manager and the scheduler give up their leadership.
-	staysClosedFor = 20 * time.Second
-	// ballastMiB makes a load last long enough to be interrupted.
-	ballastMiB = 64
-)
+// staysClosedFor outlasts the 10 s after which the controller manager and the scheduler give up their leadership.
+const staysClosedFor = 20 * time.Second
 
 var orderResource = schema.GroupVersionResource{Group: "shop.example.com", Version: "v1", Resource: "orders"}
 
@@ -65,7 +60,7 @@ func restore(ctx context.Context, dipper programs, binaries string, nodes, pods 
 		run  func(ctx context.Context, at string) error
 	}{
 		{"dipperctl restore", t.restoreLive},
-		{"dipperctl restore is killed after the clear, and repeated", t.restoreWithKill},
+		{"dipperctl restore is killed after its commit, during a long pause", t.restoreWithKill},
 		{"snapshot restore, with all processes stopped", t.restoreOffline},
 	} {
 		fmt.Println(way.name)
@@ -186,47 +181,43 @@ func (t *restoreTrial) restoreLive(ctx context.Context, at string) error {
 	return t.store.dipperctl(ctx, t.restoreArguments(at))
 }
 
-// restoreWithKill leaves the cluster cleared for a while.
+// restoreWithKill holds a lock, for whose holder the cluster stays closed. The cluster must open without the command.
 func (t *restoreTrial) restoreWithKill(ctx context.Context, at string) error {
-	client, revision, err := t.store.present(ctx)
+	client, _, err := t.store.present(ctx)
 	if err != nil {
 		return err
 	}
 	defer client.Close()
-	for i := range ballastMiB {
-		if _, err := client.Put(ctx, fmt.Sprintf("/ballast/%d", i), strings.Repeat("b", 1<<20)); err != nil {
-			return err
-		}
-	}
-	snapshot := filepath.Join(t.store.directory, "ballast.db")
-	if err := t.store.save(ctx, snapshot); err != nil {
+	lease, err := client.Grant(ctx, int64(3*staysClosedFor.Seconds()))
+	if err != nil {
 		return err
 	}
-	arguments := append(t.store.arguments("restore"), snapshot, "--yes", "--undo-dir="+t.store.directory)
+	if _, err := client.Put(ctx, fmt.Sprintf("/lock/%x", lease.ID), "", clientv3.WithLease(lease.ID)); err != nil {
+		return err
+	}
+	arguments := append(t.restoreArguments(at), "--lock-wait="+staysClosedFor.String())
 	command, err := start(t.store.directory, "restore", t.store.restorer, arguments...)
 	if err != nil {
 		return err
 	}
 	defer command.kill()
-	err = await(ctx, stepWithin, "the restore has raised the revision", func(ctx context.Context) (bool, error) {
+	isOpen := func(ctx context.Context) bool {
+		read, cancel := context.WithTimeout(ctx, time.Second)
+		defer cancel()
+		_, err := client.Get(read, "/lock/")
+		return err == nil
+	}
+	err = await(ctx, stepWithin, "the restore is committed", func(ctx context.Context) (bool, error) {
 		if !command.runs() {
 			return false, command.died()
 		}
-		status, err := client.Status(ctx, t.store.members[0].client)
-		return err == nil && status.Header.Revision > revision+500_000_000, nil
+		return !isOpen(ctx), nil
 	})
 	if err != nil {
 		return err
 	}
 	command.kill()
-	closed, cancel := context.WithTimeout(ctx, staysClosedFor)
-	defer cancel()
-	for sleep(closed, time.Second) == nil {
-		if _, err := client.Get(closed, "/ballast/", clientv3.WithCountOnly()); err == nil {
-			return errors.New("the restore had finished before it was killed")
-		}
-	}
-	return t.restoreLive(ctx, at)
+	return await(ctx, stepWithin, "the cluster has opened", func(ctx context.Context) (bool, error) { return isOpen(ctx), nil })
 }
 
 // restoreOffline follows etcd's runbook. It takes no time to log in to hosts and to copy a file.
@@ -236,8 +227,8 @@ func (t *restoreTrial) restoreOffline(ctx context.Context, at string) error {
 	// A graceful stop would wait for the open watches.
 	t.plane.api.kill()
 	t.store.stop()
-	// The two earlier restores have taken the revision above 3,000,000,000.
-	if err := t.store.restore(ctx, "--from="+t.archive, "--at="+at, "--bump-above=4000000000"); err != nil {
+	// No member has reached this revision.
+	if err := t.store.restore(ctx, "--from="+t.archive, "--at="+at, "--bump-above=1000000"); err != nil {
 		return err
 	}
 	if err := t.plane.start(ctx); err != nil {
@@ -248,5 +239,5 @@ func (t *restoreTrial) restoreOffline(ctx context.Context, at string) error {
 }
 
 func (t *restoreTrial) restoreArguments(at string) []string {
-	return append(t.store.arguments("restore"), "--from="+t.archive, "--at="+at, "--yes")
+	return append(t.store.arguments("restore"), "--from="+t.archive, "--at="+at, "--yes", "--undo-dir="+t.store.directory)
 }

@@ -11,7 +11,7 @@ from .page import BACKUP, MOVE, RECOVER
 
 BUCKET = BACKUP.block("Archive every change").split("ETCD_BACKUP_TO=")[1].split()[0]
 ARCHIVE = f"{SHARE}/archive"
-# Number of revisions that a restore skips.
+# Number of revisions that `snapshot restore` skips.
 STEP = 1_000_000_000
 
 
@@ -43,10 +43,11 @@ def save(cluster: Cluster, value: str) -> None:
 def restore_twice(cluster: Cluster) -> None:
     save(cluster, "saved")
     revision = cluster.put("lost")
-    for procedure in (restore, restore_stopped):
+    # The running cluster takes one revision for the key that it reverts, and two to end the watches.
+    for procedure, step in ((restore, 3), (restore_stopped, STEP)):
         procedure(cluster, "saved")
         previous, revision = revision, cluster.put("lost")
-        check(revision == previous + STEP + 1, f"after a restore, revision {revision} follows {previous}")
+        check(revision == previous + step + 1, f"after a restore, revision {revision} follows {previous}")
 
 
 def restore_stopped_member(cluster: Cluster) -> None:

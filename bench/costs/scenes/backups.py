@@ -44,7 +44,7 @@ def fill_snapshot(store: Store) -> None:
 
 
 def restore_snapshot(flag: str) -> Step:
-    return lambda store: store.ctl("restore", snapshot_path(store), flag)
+    return lambda store: store.ctl("restore", snapshot_path(store), flag, "--undo-dir", store.directory)
 
 
 def restore_into_empty(store: Store) -> None:
@@ -84,6 +84,10 @@ def from_archive(*arguments: object) -> Step:
     return lambda store: store.ctl(*arguments, store.old_time, "--from", archive_path(store))
 
 
+def restore_archive(store: Store) -> None:
+    from_archive("restore", "--yes", "--undo-dir", store.directory, "--at")(store)
+
+
 SCENES = [
     Scene(
         "restore",
@@ -111,7 +115,7 @@ SCENES = [
             Read("get-at-key", from_archive("get", key(0), "--at"), of=TOOL),
             Read("history-key", lambda store: store.ctl("history", key(0), "--from", archive_path(store)), of=TOOL),
             Write("undo-one-key", from_archive("undo", key(0), "--yes", "--to"), of=TOOL),
-            Write("restore-in-place", from_archive("restore", "--yes", "--at"), verify=expect_original, of=BOTH),
+            Write("restore-in-place", restore_archive, verify=expect_original, of=BOTH),
         ],
     ),
 ]

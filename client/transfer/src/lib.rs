@@ -26,7 +26,10 @@ pub mod restore;
 mod retry;
 pub mod run;
 
-pub use copy::{archived, download::Download, pages::Pages};
+pub use copy::{
+    archived,
+    download::{Download, download},
+};
 pub use failure::{Cause, Failure};
 pub use requests::random;
 pub use retry::retry;

@@ -54,13 +54,12 @@ impl World {
         let Some((at, group, dataset)) = self.pick_dataset() else {
             return Ok(());
         };
-        let key = key(group, "lock");
-        if read(&self.clusters[at].view(), &key).is_ok_and(|pairs| !pairs.is_empty()) {
+        if read(&self.clusters[at].view(), &key(group, "lock/")).is_ok_and(|pairs| !pairs.is_empty()) {
             return Ok(());
         }
         let lease = self.serial() as i64;
         let put = PutRequest {
-            key,
+            key: key(group, &format!("lock/{lease:x}")),
             lease,
             ..PutRequest::default()
         };

@@ -10,8 +10,8 @@ use proto::{
     etcdserverpb::{DeleteRangeRequest, RangeRequest, ResponseHeader},
     mvccpb::KeyValue,
     node::{
-        Command, CommandBatch, Custody, LeaseExpire, Member, Membership, MoveStep, PrefixMove, command::Op,
-        move_step::Step,
+        Command, CommandBatch, Custody, LeaseExpire, Member, Membership, MoveStep, PrefixMove, Restore, Staging,
+        command::Op, move_step::Step, restore::Phase, restore_step,
     },
     prefix_end,
     restore::RestoreStatusResponse,
@@ -35,6 +35,8 @@ pub struct Cluster {
     leases: BTreeMap<i64, (u64, i64)>,
     /// The time since which each row of the table of moves is unchanged.
     unchanged_since: Vec<(PrefixMove, u64)>,
+    /// The latest restore and its chunks, and the time since which they are unchanged.
+    restore_since: ((Option<Restore>, Option<Staging>), u64),
     /// The time at which the leader ends the grace period of the leases.
     grace_ends_ms: Option<u64>,
     /// The result of [`Self::accepts_writes`] for each group, until the state changes.
@@ -65,6 +67,7 @@ impl Cluster {
             store,
             leases: BTreeMap::new(),
             unchanged_since: Vec::new(),
+            restore_since: Default::default(),
             grace_ends_ms: None,
             accepts: [None; 2],
         }
@@ -114,8 +117,8 @@ impl Cluster {
         outcome.results.remove(0)
     }
 
-    /// Returns the commands that the leader proposes at `now_ms`: expiries, the abandonment of a dead move, and the end of
-    /// a grace period.
+    /// Returns the commands that the leader proposes at `now_ms`: expiries, the abandonment of a dead move, the end of a
+    /// grace period, and the steps of a restore.
     pub fn due(&mut self, now_ms: u64) -> Vec<Op> {
         let view = self.view();
         let since = |moved: &PrefixMove| {
@@ -123,6 +126,9 @@ impl Cluster {
             (moved.clone(), known.map_or(now_ms, |(_, since)| *since))
         };
         self.unchanged_since = view.moved().table().moves.iter().map(since).collect();
+        if let Some(step) = self.restore_step_due(now_ms) {
+            return vec![step];
+        }
         if view.custody().admits(Access::Expire).is_err() {
             return Vec::new();
         }
@@ -138,10 +144,37 @@ impl Cluster {
         abandonments.chain(expiry).chain(end_of_grace).collect()
     }
 
+    /// Returns the next step of a committed restore, or the one that abandons a restore whose command has stopped.
+    fn restore_step_due(&mut self, now_ms: u64) -> Option<Op> {
+        let membership = self.store.membership();
+        let records = (membership.restore.clone(), membership.staging.clone());
+        if self.restore_since.0 != records {
+            self.restore_since = (records, now_ms);
+        }
+        let idle_ms = now_ms - self.restore_since.1;
+        let closed = membership
+            .restore
+            .as_ref()
+            .filter(|restore| restore.phase() == Phase::Closed);
+        let (id, step) = match (&membership.staging, closed) {
+            (_, Some(closed)) if idle_ms > closed.timeout_ms => (closed.id, restore_step::Step::Abandon(true)),
+            (Some(staging), _) if !membership.is_swapping() => {
+                (idle_ms > staging.timeout_ms).then_some((staging.id, restore_step::Step::Abandon(true)))?
+            }
+            (Some(staging), _) if staging.swapped < staging.chunks => (staging.id, restore_step::Step::Swap(true)),
+            (Some(staging), _) if idle_ms >= staging.closed_ms => (staging.id, restore_step::Step::Finish(true)),
+            _ => return None,
+        };
+        Some(crate::restore::op(id, step))
+    }
+
     /// Renews a lease. Returns whether that was confirmed, or fails if this cluster refuses renewals.
     pub fn renew(&mut self, id: i64, now_ms: u64) -> Result<bool, Error> {
         if !self.is_etcd {
             self.view().custody().admits(Access::Renew)?;
+        }
+        if self.view().is_lease_ended(id) {
+            return Ok(false);
         }
         let lease = self.leases.get_mut(&id).filter(|(ends, _)| *ends > now_ms);
         Ok(lease.map(|(ends, ttl)| *ends = now_ms + 1000 * *ttl as u64).is_some())
@@ -187,29 +220,35 @@ impl Cluster {
         )
     }
 
+    pub fn status(&self) -> RestoreStatusResponse {
+        let view = self.view();
+        let membership = view.membership();
+        RestoreStatusResponse {
+            header: Some(ResponseHeader {
+                cluster_id: self.id,
+                revision: view.revision(),
+                ..ResponseHeader::default()
+            }),
+            is_supported: true,
+            restore: membership.restore.clone(),
+            staging: membership.staging.clone(),
+            follows: membership.follows,
+            moves: Some(view.moved().table().clone()),
+            leases_total: view.leases_total() as u64,
+            abandoned_moves: membership.abandoned_moves,
+            transfers: Some(view.transfers()),
+            cluster_version: membership.version,
+            ..RestoreStatusResponse::default()
+        }
+    }
+
     /// Returns what a probe of the keys with `prefixes` finds.
     pub fn observe(&self, prefixes: &Prefixes) -> plan::Cluster {
         let view = self.view();
-        let membership = view.membership();
-        let header = ResponseHeader {
-            cluster_id: self.id,
-            revision: view.revision(),
-            ..ResponseHeader::default()
-        };
-        let mut cluster = plan::Cluster::of_etcd(header, &view.alarms());
+        let status = self.status();
+        let mut cluster = plan::Cluster::of_etcd(status.header.unwrap_or_default(), &view.alarms());
         if !self.is_etcd {
-            let status = RestoreStatusResponse {
-                is_supported: true,
-                restore: membership.restore.clone(),
-                follows: membership.follows,
-                moves: Some(view.moved().table().clone()),
-                leases_total: view.leases_total() as u64,
-                abandoned_moves: membership.abandoned_moves,
-                transfers: Some(view.transfers()),
-                cluster_version: membership.version,
-                ..RestoreStatusResponse::default()
-            };
-            cluster = cluster.with_status(status, Prefixes::from(&membership.followed_prefixes[..]));
+            cluster = cluster.with_status(status, Prefixes::from(&view.membership().followed_prefixes[..]));
         }
         if cluster.serves(prefixes) {
             let is_empty = |prefix: &&Bytes| read(&view, prefix).is_ok_and(|pairs| pairs.is_empty());

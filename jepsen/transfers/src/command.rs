@@ -285,7 +285,7 @@ impl World {
                 .map_or(Ok(()), |error| Err(error.to_string())),
             Step::Fill { .. } | Step::Prepare | Step::CopyIn(_) if !is_readable => Err("the source is closed".into()),
             Step::Fill { previous_id } if *previous_id != before.fill_id() => Err("another fill has begun".into()),
-            Step::Fill { .. } => destination.replace(&state, Some(standby), finishes),
+            Step::Fill { .. } => destination.fill(&state, standby, finishes),
             Step::Prepare => (destination.compare(&state, &prefixes))
                 .and_then(|()| destination.replay(&state, &prefixes, state.revision())),
             Step::CopyIn(arrival) => {

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use kv::{Response, backup::Loads};
+use kv::{MemoryEngine, Response, backup::Loads};
 use proto::{
     Prefixes,
     mvccpb::{Event, KeyValue, event::EventType},
     node::{
         ArchivedEntry, ArrivalLoad, ArrivingLease, ChangeAuth, ChangedLease, Follow, Journal, Place, PrefixMove,
-        RestoreClear, RestoreClose, RestoreStep, Standby, change_auth::Change, command::Op, move_step::Step,
-        restore_step,
+        RestoreClear, RestoreClose, Standby, change_auth::Change, command::Op, move_step::Step, restore_step,
     },
 };
 
@@ -32,42 +31,41 @@ pub struct Destination<'a> {
 }
 
 impl Destination<'_> {
-    /// Replaces the keys with those of `backup`. Makes the cluster a standby if there is a `standby`. Without `finishes`,
-    /// stops after the old keys are deleted.
-    pub fn replace(&mut self, backup: &State, standby: Option<Standby>, finishes: bool) -> Result<(), Failed> {
+    /// Makes the cluster a `standby` with the keys of `backup`. Without `finishes`, stops after the old keys are deleted.
+    pub fn fill(&mut self, backup: &State, standby: Standby, finishes: bool) -> Result<(), Failed> {
         let view = self.cluster.view();
-        let prefixes = standby.as_ref().map(|standby| Prefixes::from(&standby.prefixes[..]));
-        let revision = match &prefixes {
-            Some(prefixes) if backup.moved().overlapping(prefixes).is_some() => {
-                return Err("the keys have moved".into());
-            }
-            Some(_) if backup.revision() < view.revision() => return Err("the source is behind".into()),
-            Some(_) if backup.revision() == view.revision() && view.custody() == proto::node::Custody::Standby => {
-                return Ok(());
-            }
-            Some(_) => backup.revision(),
-            None => backup.revision().max(view.revision()) + BUMP,
-        };
+        let prefixes = Prefixes::from(&standby.prefixes[..]);
+        if backup.moved().overlapping(&prefixes).is_some() {
+            return Err("the keys have moved".into());
+        }
+        if backup.revision() < view.revision() {
+            return Err("the source is behind".into());
+        }
+        if backup.revision() == view.revision() && view.custody() == proto::node::Custody::Standby {
+            return Ok(());
+        }
+        let loads = finishes.then(|| Loads::of_standby(backup.clone(), &view.lease_page(0), &prefixes));
+        self.replace(Some(standby), backup.revision(), loads)
+    }
+
+    /// Clears the cluster at `revision`, and loads and opens it if there are `loads`.
+    pub fn replace(
+        &mut self,
+        standby: Option<Standby>,
+        revision: i64,
+        loads: Option<Loads<MemoryEngine>>,
+    ) -> Result<(), Failed> {
+        let view = self.cluster.view();
         self.restore_step(restore_step::Step::Close(RestoreClose {
             previous_id: view.membership().restore.as_ref().map_or(0, |restore| restore.id),
             standby,
             ..RestoreClose::default()
         }))?;
-        let running = view.lease_digests(0);
         self.restore_step(restore_step::Step::Clear(RestoreClear {
             revision,
             ..RestoreClear::default()
         }))?;
-        if !finishes {
-            return Err("killed".into());
-        }
-        let mut lease_ids = (self.serial << 20..).step_by(2);
-        let mut loads = match &prefixes {
-            Some(prefixes) => Loads::of_standby(backup.clone(), &running, prefixes),
-            None => Loads::new(backup.clone(), &running, view.moved().table(), || {
-                lease_ids.next().expect("the range is endless")
-            }),
-        };
+        let mut loads = loads.ok_or("killed")?;
         while let Some(load) = loads.next_leases().or_else(|| loads.next_keys()) {
             self.restore_step(restore_step::Step::Load(load))?;
         }
@@ -196,10 +194,6 @@ impl Destination<'_> {
     }
 
     fn restore_step(&mut self, step: restore_step::Step) -> Result<(), Failed> {
-        let step = RestoreStep {
-            id: self.serial,
-            step: Some(step),
-        };
-        self.apply(Op::RestoreStep(step)).map(drop)
+        self.apply(crate::restore::op(self.serial, step)).map(drop)
     }
 }

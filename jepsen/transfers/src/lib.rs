@@ -1,4 +1,4 @@
-//! Runs the planner of `transfer` against three real stores, with clients that write and hold locks.
+//! Runs the planners of `transfer` against three real stores, with clients that write and hold locks.
 //!
 //! A seed draws a sequence of commands, disasters and mistakes, because the faults lie where one follows another. Any
 //! request can be lost, repeated or late, any probe can time out or be rejected, and any command can be killed. `rules`
@@ -10,15 +10,17 @@
 //! | `cluster` | one store, with its leader's timers |
 //! | `command` | one running command |
 //! | `copy` | the long steps, as small models of those in `transfer` |
+//! | `restore` | one running restore |
 //! | `clients` | writers, and the contenders for a lock |
 //!
-//! The stores, the planner and the contents of a restore are the product's code. Raft is left out: a cluster is one log.
+//! The stores, the planners and the contents of a restore are the product's code. Raft is left out: a cluster is one log.
 
 mod clients;
 mod cluster;
 mod command;
 mod copy;
 mod repair;
+mod restore;
 mod rules;
 mod world;
 
@@ -27,7 +29,7 @@ use std::collections::BTreeMap;
 use self::world::World;
 
 /// The injected bugs that the simulation must find, with what each breaks.
-pub const MUTANTS: [(&str, &str); 10] = [
+pub const MUTANTS: [(&str, &str); 14] = [
     (
         "moves-trust-the-cluster-id",
         "an old copy is deleted although its destination was restored",
@@ -38,6 +40,16 @@ pub const MUTANTS: [(&str, &str); 10] = [
         "a restored source abandons a move that its original has confirmed",
     ),
     ("restore-omits-arrivals", "a restored arrival opens without its keys"),
+    ("restore-frees-locks", "a restore deletes the key of a held lock"),
+    (
+        "restore-stages-once",
+        "a restore ignores the writes since its first round",
+    ),
+    ("restore-raises-by-1", "a watch continues across a restore"),
+    (
+        "restore-trusts-its-revision",
+        "a wiped cluster that has been written to repeats the lost one's revisions",
+    ),
     (
         "no-lease-grace",
         "a lease from etcd expires while the closed etcd renews it",

@@ -8,7 +8,7 @@ use proto::{
 use transfer::plan::{Aftermath, Intent, Outcome, Refusal, Remedy};
 
 use crate::{
-    cluster::{GROUPS, State},
+    cluster::{Cluster, GROUPS, State},
     command::{Invocation, LEASE_GRACE},
     rules::{Broken, has_copy, served},
     world::World,
@@ -29,11 +29,13 @@ pub fn run(world: &mut World) -> Result<(), Broken> {
     world.late.clear();
     world.now_ms += LEASE_GRACE.as_millis() as u64;
     world.pass_time()?;
+    await_restores(world)?;
     for round in 0..ROUNDS {
         for at in 0..3 {
             for group in [None, Some(0), Some(1)] {
                 if let Some(invocation) = advice(world, at, group) {
                     follow_advice(world, invocation, round)?;
+                    await_restores(world)?;
                 }
             }
         }
@@ -48,6 +50,27 @@ pub fn run(world: &mut World) -> Result<(), Broken> {
         }
     }
     Ok(())
+}
+
+/// Lets the leaders finish or abandon the staged restores, whose commands are gone. A move's alarm keeps them from it.
+fn await_restores(world: &mut World) -> Result<(), Broken> {
+    for turn in 0..TURNS_MAX {
+        let is_staging = |cluster: &Cluster| {
+            let view = cluster.view();
+            !cluster.is_stopped(world.now_ms) && view.custody() != Custody::Moved && view.membership().staging.is_some()
+        };
+        if !world.clusters.iter().any(is_staging) {
+            if turn > 0 {
+                // Until the locks that a restore has kept expire, a prefix that it has emptied still looks served.
+                world.now_ms += LEASE_GRACE.as_millis() as u64;
+                world.pass_time()?;
+            }
+            return Ok(());
+        }
+        world.now_ms += 1000;
+        world.pass_time()?;
+    }
+    Err("a cluster neither finishes nor abandons its restore".into())
 }
 
 /// Returns the command for keys that the cluster `at` has closed, if a move is unfinished or no cluster serves them.

@@ -1,9 +1,9 @@
-//! Checks the rules of moves against what the stores do. It shares no logic with the planner.
+//! Checks the rules of moves and restores against what the stores do. It shares no logic with the planner.
 //!
 //! | rule | check |
 //! |---|---|
 //! | one owner | at most one cluster accepts writes to a dataset |
-//! | nothing is destroyed | a new owner has every acknowledged write; a copy is deleted only while its replacement exists |
+//! | nothing is destroyed | a new owner has every acknowledged write; a copy is deleted only while its replacement exists; so has the way back of a restore |
 //! | no revision twice | each write gets a higher revision than the dataset's earlier ones |
 //! | a lease lasts its TTL | see `clients` |
 //! | no check, no step | a command acts without force only on clusters that it has observed, or that were silent |
@@ -11,10 +11,14 @@
 //! A *dataset* is the keys of one group, and is named by the value of the group's key `dataset`, which travels with every
 //! copy. If the operator forces a second owner, or no evidence of the first survives, the new owner gets a new dataset.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
-use proto::{Prefixes, etcdserverpb::PutRequest, node::command::Op};
+use proto::{
+    Prefixes,
+    etcdserverpb::PutRequest,
+    node::{Custody, command::Op},
+};
 
 use crate::{
     cluster::{Cluster, GROUPS, State, key, read},
@@ -49,6 +53,8 @@ pub struct Dataset {
     heir: Option<usize>,
     /// Whether a disaster has lost writes since the last owner took over.
     is_damaged: bool,
+    /// Whether a restore is replacing it in its running owner, whose locks must survive that.
+    is_restored_in_place: bool,
     /// The time until which a client may rely on its lock.
     pub locked_until_ms: u64,
     /// The number of times that the lock's holders were disregarded.
@@ -123,7 +129,30 @@ impl Rules {
         for dataset in self.datasets.iter_mut().filter(|dataset| dataset.last_owner == at) {
             dataset.heir = dataset.owner.take().or(dataset.heir);
             dataset.is_damaged = true;
+            dataset.is_restored_in_place = false;
         }
+    }
+
+    /// Records that a restore begins to replace the state of the cluster `at`, which it has saved as `way_back`.
+    pub fn replace(&mut self, at: usize, way_back: Option<&State>) -> Result<(), Broken> {
+        let mut intact = Vec::new();
+        for (view, group) in way_back.into_iter().flat_map(|view| [(view, 0), (view, 1)]) {
+            let is_own = |number: &usize| {
+                let dataset = &self.datasets[*number];
+                dataset.owner.or(dataset.heir) == Some(at) && !dataset.is_damaged
+            };
+            if let Some(number) = dataset_in(view, group).filter(is_own) {
+                if values(view, group) != self.datasets[number].values {
+                    return Err(format!("the way back lacks acknowledged writes to dataset {number}"));
+                }
+                intact.push(number);
+            }
+        }
+        self.destroy(at);
+        for number in intact {
+            self.datasets[number].is_restored_in_place = true;
+        }
+        Ok(())
     }
 
     /// Returns whether a disaster has hit one of `clusters` since the command of `cause` began.
@@ -133,28 +162,49 @@ impl Rules {
             .any(|cluster| self.last_disaster[*cluster] > cause.disasters)
     }
 
-    /// Takes the datasets of a cluster that was just restored.
-    pub fn restored(&mut self, at: usize, cluster: &mut Cluster, now_ms: u64) {
+    /// Checks and takes the datasets of a cluster into which `backup` was just restored, in place of the state `replaced`.
+    pub fn restored(
+        &mut self,
+        at: usize,
+        cluster: &mut Cluster,
+        backup: &State,
+        replaced: Option<&State>,
+        now_ms: u64,
+    ) -> Result<(), Broken> {
         self.is_restored[at] = true;
         for group in 0..GROUPS.len() {
+            let view = cluster.view();
+            if let Some(replaced) = replaced {
+                check_restored_keys(&view, backup, replaced, group)?;
+            }
             match served(cluster, group, now_ms) {
-                Some(dataset) if self.datasets[dataset].heir == Some(at) => {
-                    self.datasets[dataset].take_over(at, &cluster.view(), group);
+                Some(number) if self.datasets[number].heir == Some(at) => {
+                    let dataset = &mut self.datasets[number];
+                    // No evidence survives if the lost cluster had raised its own revision.
+                    let is_shown = dataset.is_restored_in_place || dataset.highest_revision < backup.revision() + BUMP;
+                    if is_shown && view.revision() < dataset.highest_revision {
+                        return Err(format!("cluster {at} will repeat the revisions of dataset {number}"));
+                    }
+                    dataset.take_over(at, &view, group);
                 }
                 // The backup is older than a move, or another cluster's.
                 Some(_) => self.fork(at, cluster, group, now_ms),
                 None => {}
             }
         }
+        Ok(())
     }
 
     /// Checks the cluster `at` after a change.
     pub fn check(&mut self, at: usize, cluster: &mut Cluster, cause: &Cause, now_ms: u64) -> Result<(), Broken> {
         let serves = [0, 1].map(|group| served(cluster, group, now_ms));
         for (number, dataset) in self.datasets.iter_mut().enumerate() {
-            dataset
+            let former = dataset
                 .owner
                 .take_if(|owner| *owner == at && !serves.contains(&Some(number)));
+            if cluster.view().custody() == Custody::ClosedForRestore {
+                dataset.heir = former.or(dataset.heir);
+            }
         }
         for (group, number) in serves.into_iter().enumerate() {
             let Some(number) = number.filter(|number| self.owner(*number) != Some(at)) else {
@@ -186,6 +236,7 @@ impl Rules {
                 None if values(&view, group) == dataset.values => {
                     dataset.owner = Some(at);
                     dataset.last_owner = at;
+                    dataset.heir = None;
                 }
                 None => {
                     return Err(format!(
@@ -199,18 +250,34 @@ impl Rules {
 }
 
 impl Dataset {
-    /// Continues this dataset from a state that a disaster may have taken back. The rules for the revisions and the locks of
-    /// a restore are not checked yet.
+    /// Continues this dataset from a state that a disaster may have taken back. A lost cluster's locks are lost with it.
     fn take_over(&mut self, at: usize, view: &State, group: usize) {
+        let keeps_locks = self.is_restored_in_place && self.last_owner == at;
         *self = Self {
             values: values(view, group),
             highest_revision: view.revision(),
             owner: Some(at),
             last_owner: at,
-            epoch: self.epoch + 1,
+            locked_until_ms: if keeps_locks { self.locked_until_ms } else { 0 },
+            epoch: self.epoch + u64::from(!keeps_locks),
             ..Self::default()
         };
     }
+}
+
+/// Checks that `view` has the data of `backup` in `group`, or that of `replaced` if those keys had moved in either.
+fn check_restored_keys(view: &State, backup: &State, replaced: &State, group: usize) -> Result<(), Broken> {
+    let row = |state: &State| {
+        let mut moves = state.moved().table().moves.iter();
+        moves.find(|moved| moved.prefixes == [GROUPS[group]]).cloned()
+    };
+    let has_moved = row(replaced).is_some() || row(backup).is_some_and(|moved| moved.is_confirmed);
+    let wanted = if has_moved { replaced } else { backup };
+    let [found, wanted] = [view, wanted].map(|state| values(&Arc::new(state.with_old_copies()), group));
+    if found != wanted {
+        return Err(format!("a restore has left {found:?} instead of {wanted:?}"));
+    }
+    Ok(())
 }
 
 /// Returns the dataset in `group` to which `cluster` accepts writes.
@@ -218,7 +285,11 @@ pub fn served(cluster: &mut Cluster, group: usize, now_ms: u64) -> Option<usize>
     if cluster.is_stopped(now_ms) || !cluster.accepts_writes(group, now_ms) {
         return None;
     }
-    let name = read(&cluster.view(), &key(group, "dataset")).ok()?.pop()?.value;
+    dataset_in(&cluster.view(), group)
+}
+
+fn dataset_in(view: &State, group: usize) -> Option<usize> {
+    let name = read(view, &key(group, "dataset")).ok()?.pop()?.value;
     str::from_utf8(&name).ok()?.parse().ok()
 }
 

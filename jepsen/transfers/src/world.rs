@@ -6,7 +6,7 @@ use checkers::rng::Rng;
 use kv::Response;
 use proto::{
     CLUSTER_VERSION, Error, MovePhase, OLDEST_PEER_VERSION,
-    etcdserverpb::{AlarmRequest, alarm_request::AlarmAction},
+    etcdserverpb::{AlarmRequest, PutRequest, alarm_request::AlarmAction},
     node::{Custody, command::Op},
 };
 use transfer::plan::{Intent, Outcome};
@@ -17,6 +17,7 @@ use crate::{
     cluster::{Cluster, GROUPS, State},
     command::{Invocation, LEASE_GRACE, Running},
     copy::Destination,
+    restore::{Commit, Restoring},
     rules::{Broken, Cause, Rules, served},
 };
 
@@ -33,6 +34,8 @@ pub struct World {
     pub late: Vec<(usize, Op, Cause)>,
     /// The factor on the probability of each fault of a request. It is 0 during the repair.
     pub fault_factor: u64,
+    pub restores: Vec<Restoring>,
+    pub commits: Vec<Commit>,
     pub trace: Vec<String>,
     pub coverage: Coverage,
     version: u32,
@@ -68,6 +71,8 @@ impl World {
             rules,
             holders: Vec::new(),
             late: Vec::new(),
+            restores: Vec::new(),
+            commits: Vec::new(),
             trace: Vec::new(),
             coverage: Coverage::new(),
             version,
@@ -82,6 +87,7 @@ impl World {
         let disasters = self.rng.below(4);
         for _ in 0..EVENTS {
             match self.rng.below(1000) {
+                0..300 if !self.restores.is_empty() => self.advance_restore()?,
                 0..700 => self.advance_command()?,
                 700..780 => self.write()?,
                 780..800 => self.lock()?,
@@ -93,7 +99,7 @@ impl World {
                     self.commands.pop();
                 }
                 975..978 => self.disarm()?,
-                number if (980..980 + 2 * disasters).contains(&number) => self.strike(),
+                number if (980..980 + 2 * disasters).contains(&number) => self.strike()?,
                 _ => {}
             }
         }
@@ -170,7 +176,7 @@ impl World {
                 continue;
             }
             for op in self.clusters[at].due(self.now_ms) {
-                if matches!(op, Op::MoveStep(_)) {
+                if matches!(op, Op::MoveStep(_) | Op::RestoreStep(_)) {
                     self.note("timer", format_args!("at {at}: {op:?}"));
                 }
                 drop(self.apply(at, op, &Cause::default())?);
@@ -229,27 +235,37 @@ impl World {
     }
 
     /// Loses a cluster, founds it again with the same flags, or restores any backup into it.
-    fn strike(&mut self) {
+    fn strike(&mut self) -> Result<(), Broken> {
         let at = self.rng.below(3) as usize;
         let is_stopped = self.clusters[at].is_stopped(self.now_ms);
-        match self.rng.below(5) {
+        match self.rng.below(6) {
             0 => self.stop(at),
             1 => self.wipe(at),
             number => {
-                if number > 2 || is_stopped || self.clusters[at].is_etcd {
+                let is_wiped = number > 3 || is_stopped || self.clusters[at].is_etcd;
+                if is_wiped {
                     self.wipe(at);
                 }
-                let own = self.backups.iter().filter(|(writer, _)| *writer == at).count();
-                let mut choices: Vec<usize> = (0..self.backups.len()).collect();
-                if own > 0 && self.rng.permille(800) {
-                    choices.retain(|number| self.backups[*number].0 == at);
+                let mut choices = self.backups.clone();
+                if choices.iter().any(|(writer, _)| *writer == at) && self.rng.permille(800) {
+                    choices.retain(|(writer, _)| *writer == at);
                 }
-                if !choices.is_empty() {
-                    let number = self.rng.pick(&choices);
-                    self.restore(at, number);
+                if choices.is_empty() {
+                    return Ok(());
                 }
+                if is_wiped && self.rng.permille(200) {
+                    // A client reaches the new cluster before the operator does.
+                    let put = PutRequest {
+                        key: "health".into(),
+                        ..PutRequest::default()
+                    };
+                    drop(self.apply(at, Op::Put(put), &Cause::default())?);
+                }
+                let (writer, backup) = choices.swap_remove(self.rng.below(choices.len() as u64) as usize);
+                self.restore(at, writer, backup)?;
             }
         }
+        Ok(())
     }
 
     /// Stops all members of a cluster for good.
@@ -267,16 +283,6 @@ impl World {
         self.clusters[at] = Cluster::found(self.clusters[at].id, self.version);
     }
 
-    fn restore(&mut self, at: usize, number: usize) {
-        let backup = self.backups[number].1.clone();
-        let is_closed = self.clusters[at].view().custody() == Custody::Moved;
-        if !is_closed && self.destination(at).replace(&backup, None, true).is_ok() {
-            self.note("restore", format_args!("of backup {number} into {at}"));
-            self.rules.destroy(at);
-            self.rules.restored(at, &mut self.clusters[at], self.now_ms);
-        }
-    }
-
     /// Applies a request, and checks the rules.
     pub fn apply(&mut self, at: usize, op: Op, cause: &Cause) -> Result<Result<Response, Error>, Broken> {
         let before = self.clusters[at].view();
@@ -289,6 +295,7 @@ impl World {
                 self.clusters[etcd].stops_at_ms.get_or_insert(self.now_ms + delay_ms);
             }
         }
+        self.check_restore(at, &before)?;
         self.rules.check(at, &mut self.clusters[at], cause, self.now_ms)?;
         Ok(result)
     }

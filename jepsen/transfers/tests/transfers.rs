@@ -30,6 +30,8 @@ fn moves_keep_the_rules() {
         "refusal: CaughtUp",
         "refusal: Finished",
         "lock",
+        "end of a restore",
+        "failure of a restore",
     ] {
         assert!(coverage.contains_key(event), "no seed has reached {event}");
     }

@@ -77,7 +77,8 @@ impl<E: Engine> View<E> {
         }
     }
 
-    /// Returns the changes of the entries after `place`, up to this view or about `bytes_max` bytes. May read the disk.
+    /// Returns the changes of the entries after `place`, up to this view, a gap or about `bytes_max` bytes. May read
+    /// the disk. While a restore swaps the keys, the changes end at the state that it replaces.
     pub fn changes_after(&self, place: &Place, bytes_max: usize) -> Result<Vec<ArchivedEntry>, Gap> {
         // A fill from an unwritten source replaces the users, but discards no history.
         let cleared_index = self
@@ -96,15 +97,13 @@ impl<E: Engine> View<E> {
         let from = layout::revision_key(place.revision + 1);
         let mut events = self.snapshot.scan(Family::Ev, &from, None).peekable();
         let (mut entries, mut bytes, mut revision) = (Vec::new(), 0, place.revision);
-        let mut is_whole = true;
         for (key, row) in rows {
             if bytes >= bytes_max {
-                is_whole = false;
                 break;
             }
             let (at, journal) = (layout::revision_of(&key[1..]), journal::read(&row));
             if journal.first != revision + 1 {
-                return Err(Gap);
+                break;
             }
             let mut changes = Vec::new();
             while let Some((at, row)) = events.next_if(|(key, _)| layout::revision_of(key).main <= at.main) {
@@ -122,8 +121,15 @@ impl<E: Engine> View<E> {
             revision = at.main;
             entries.push(entry);
         }
+        let swapping = self
+            .membership
+            .restore
+            .as_ref()
+            .filter(|_| self.membership.is_swapping());
+        let replaced = swapping.and_then(|restore| restore.closed_at);
+        let is_at_gap = entries.is_empty() && revision != replaced.map_or(self.revision(), |place| place.revision);
         // Check again, because a concurrent compaction removes events even from open snapshots.
-        if (is_whole && revision != self.revision()) || self.is_history_lost_after(place.revision) {
+        if is_at_gap || self.is_history_lost_after(place.revision) {
             return Err(Gap);
         }
         Ok(entries)
@@ -140,6 +146,12 @@ impl<E: Engine> View<E> {
             && (own_auth.is_enabled(), own_auth.revision()) == (other_auth.is_enabled(), other_auth.revision())
             && own_auth.users_encoded().eq(other_auth.users_encoded())
             && own_auth.roles_encoded().eq(other_auth.roles_encoded())
+    }
+
+    /// Returns the hash with which the commit of a restore verifies a copy of the cluster. May read the disk.
+    pub fn content_hash(&self) -> u64 {
+        let leases = self.lease_rows().into_iter().map(|lease| (lease.id, lease.ttl));
+        hash::of_content(&self.state, leases, self.auth.revision(), self.moved.table())
     }
 
     /// Returns the hash that [`Store::finish_restore`] would derive the membership from.

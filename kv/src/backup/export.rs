@@ -21,8 +21,8 @@ use proto::{
 use serde_json::json;
 
 use super::{
-    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CHANGE_KEY_BYTES, CLUSTER, FINISHED_COMPACT, KEY,
-    LEASE, MEMBERS, MEMBERS_REMOVED, META, MOVES, SCHEDULED_COMPACT, change_key,
+    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CHANGE_KEY_BYTES, CLUSTER, CONSISTENT_INDEX,
+    FINISHED_COMPACT, KEY, LEASE, MEMBERS, MEMBERS_REMOVED, META, MOVES, SCHEDULED_COMPACT, change_key,
     external_sort::{Change, Sorted, Sorter},
 };
 use crate::{
@@ -68,7 +68,7 @@ impl<E: Engine> Export<E> {
             let view = latest();
             if view.membership.recorded_custody().is_partial() {
                 return Err(io::Error::other(
-                    "a restore has cleared this state and has not finished. Run `dipperctl doctor`",
+                    "a restore is replacing this state and has not finished. Run `dipperctl doctor`",
                 ));
             }
             let mut changes = Sorter::new(view.shared.options.read_buffer_bytes / 4, directory);
@@ -331,7 +331,7 @@ fn meta<E: Engine>(view: &View<E>) -> Vec<(Vec<u8>, Vec<u8>)> {
     let applied = view.applied();
     let mut rows = vec![
         (b"confState".to_vec(), voters.to_string().into_bytes()),
-        (b"consistent_index".to_vec(), applied.index.to_be_bytes().to_vec()),
+        (CONSISTENT_INDEX.into(), applied.index.to_be_bytes().to_vec()),
         (b"storageVersion".to_vec(), ETCD_CLUSTER_VERSION.into()),
         (b"term".to_vec(), applied.term.to_be_bytes().to_vec()),
     ];

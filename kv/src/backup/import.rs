@@ -17,8 +17,8 @@ use proto::{
 };
 
 use super::{
-    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, FINISHED_COMPACT, KEY, LEASE, MEMBERS, META,
-    MOVES, REVISION_MAX, SCHEDULED_COMPACT, change_of,
+    ALARM, AUTH, AUTH_ENABLED, AUTH_REVISION, AUTH_ROLES, AUTH_USERS, CONSISTENT_INDEX, FINISHED_COMPACT, KEY, LEASE,
+    MEMBERS, META, MOVES, REVISION_MAX, SCHEDULED_COMPACT, change_of,
 };
 use crate::{
     arena::Arena,
@@ -356,6 +356,17 @@ pub fn members_in(file: &Reader) -> Result<Vec<Member>, FileError> {
     let rows = file.rows(MEMBERS.as_bytes());
     rows.filter_map(|row| row.map(|(_, json)| parse(&json)).transpose())
         .collect()
+}
+
+/// Returns the index of the last log entry in a snapshot, or 0 if it names none.
+pub fn index_in(file: &Reader) -> Result<u64, FileError> {
+    for row in file.rows(META.as_bytes()) {
+        let (key, mut value) = row?;
+        if key == CONSISTENT_INDEX {
+            return value.try_get_u64().map_err(|_| damaged("the log index"));
+        }
+    }
+    Ok(0)
 }
 
 fn auth_state(file: &Reader) -> Result<AuthState, FileError> {

@@ -1,18 +1,13 @@
-//! Turns a backup's state into the `load` steps of a restore into a running cluster, and decides which leases survive.
+//! Turns a backup into the `load` steps for a cluster that is cleared.
 //!
-//! | lease | result |
-//! |---|---|
-//! | has the same TTL and records in both states | keeps its ID, so its holder notices nothing |
-//! | any other lease of the running cluster | ends, so its holder's next renewal fails |
-//! | any other lease of the backup | gets a new ID that no client renews, and expires after its TTL |
+//! | cluster | keys | leases that end |
+//! |---|---|---|
+//! | in use, before cluster version 11 | as `rules` decides | as the policy decides |
+//! | without a state | the backup's data and locks | all short ones, and those of the backup's locks |
+//! | a standby | the backup's, with its leases, moved prefixes and users | those that the backup lacks |
 //!
-//! Otherwise a holder would keep renewing a lock that it has lost, or one that it has released. An unchanged lease ends
-//! too if a changed one precedes it in the queue of a lock or an election, because its holder may have led since.
-//!
-//! The running cluster's moved prefixes stay moved. The backup's keys in them become the old copy, or are left out if
-//! that was removed.
-//!
-//! A standby instead gets the backup's leases, moved prefixes and users as they are.
+//! These steps cannot mark a lease. One that ends is deleted, so that its next renewal fails, and its keys get a new lease
+//! that no client renews. A lock therefore stays blocked for its TTL.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,23 +17,27 @@ use std::{
 
 use bytes::Bytes;
 use proto::{
-    Prefixes,
-    node::{ChangedLease, PrefixMoves, RestoreLoad, RestoreOpen, RestoredKey},
-    restore::LeaseDigest,
+    MovePhase, Prefixes,
+    node::{ChangedLease, PrefixMove, PrefixMoves, RestoreLoad, RestoreOpen, RestoredKey},
 };
 
+use super::{
+    difference::new_lease_id,
+    merge::{Merge, Pair},
+    rules::{LeasePolicy, Rules, ShortLeases, Source, is_taken, lock_leases, prefixes_of},
+};
 use crate::{
     engine::{Engine, Family, Rows, Snapshot},
     format::{
         event::EventRef,
         layout,
-        record::{RecordRef, StoredRecord, row_hash},
+        record::{Record, RecordRef, Revision, row_hash},
     },
     history::values,
     moved::leases_within,
     mutants,
     options::Portion,
-    read::view::{LeaseRow, View},
+    read::view::View,
     store::apply::restore::record_of,
 };
 
@@ -51,133 +50,190 @@ const LOADED: Portion = Portion {
 const KEY_OVERHEAD_BYTES: usize = 72;
 // A proxy such as nginx accepts requests of 1 MiB by default.
 const _: () = assert!(LOADED.bytes + LOADED.rows * KEY_OVERHEAD_BYTES < 1 << 20);
-/// Number of keys after which a page of digests ends, so that it arrives within the request's deadline.
-const DIGESTED_KEYS: usize = 50_000;
 
 /// The `load` steps that fill a cleared cluster with a backup. Send all of [`Loads::next_leases`] before the first of
 /// [`Loads::next_keys`].
 pub struct Loads<E: Engine> {
     backup: Arc<View<E>>,
+    selection: Selection<E>,
+    pairs: Merge<E>,
+    /// The key that did not fit into the last step.
+    next_key: Option<RestoredKey>,
     /// The prefixes that a standby follows. Empty for all keys.
     selected: Prefixes,
     /// For a standby: the first event that was not searched for deletes yet. Otherwise, and at the end, `None`.
     next_event: Option<Bytes>,
-    /// The moved prefixes whose old copy was removed.
-    omitted: Prefixes,
-    /// The other moved prefixes.
-    copied: Prefixes,
-    /// The new ID of each changed lease, by its ID in the backup and whether the key is in `copied`.
-    new_ids: BTreeMap<(i64, bool), i64>,
+    /// The new IDs of the backup's leases.
+    new_ids: BTreeMap<i64, i64>,
     /// The lease changes that were not returned yet, last first.
     lease_changes: Vec<ChangedLease>,
-    ended_leases: usize,
-    /// The first key that was not returned yet, or `None` at the end.
-    next_key: Option<Bytes>,
+    ended_ttls: Vec<i64>,
     open: RestoreOpen,
 }
 
+/// The choice of the records to load.
+enum Selection<E: Engine> {
+    Standby,
+    InUse {
+        rules: Rules<E>,
+        cluster: Arc<View<E>>,
+        /// The new IDs of the cluster's leases.
+        new_ids: BTreeMap<i64, i64>,
+        /// The last revision that was given to one of the cluster's records. Their own may be one of the backup's too.
+        revision: i64,
+    },
+    Empty {
+        rules: Rules<E>,
+        /// The prefixes whose keys come from the backup as they are, because its table of moves does.
+        adopted: Prefixes,
+        /// The cluster's own moved prefixes that have an old copy. That gets the backup's keys without a lease.
+        copied: Prefixes,
+        /// The prefixes that get no keys.
+        omitted: Prefixes,
+    },
+}
+
 impl<E: Engine> Loads<E> {
-    /// Plans the restore of `backup` into a cluster with the leases `running` and the moved prefixes `moves`. `random`
-    /// supplies the new lease IDs. Reads all keys that have a lease.
-    pub fn new(
+    /// Plans the restore of `backup` over the closed state `cluster`. Its records get revisions directly after
+    /// `seen_revision`. `seed` is a random number.
+    pub fn over(
         backup: Arc<View<E>>,
-        running: &[LeaseDigest],
-        moves: &PrefixMoves,
-        mut random: impl FnMut() -> u64,
+        cluster: Arc<View<E>>,
+        policy: LeasePolicy,
+        seen_revision: i64,
+        seed: u64,
     ) -> Self {
-        let prefixes = |is_removed: bool| {
-            let moves = moves
-                .moves
-                .iter()
-                .filter(|moved| moved.removed_to.is_empty() != is_removed);
-            Prefixes::new(moves.flat_map(|moved| moved.prefixes.iter().cloned()))
+        let running = cluster.lease_rows().into_iter().map(|lease| (lease.id, lease.ttl));
+        let running: BTreeMap<i64, i64> = running.collect();
+        let ended = policy.ended(&cluster, lock_leases(&cluster)).into_iter();
+        let own_ids: BTreeMap<i64, i64> = ended.map(|id| (id, new_lease_id(id, seed))).collect();
+        let renamed = |(id, ttl): (&i64, &i64)| (*own_ids.get(id).unwrap_or(id), *ttl);
+        let mut wanted: BTreeMap<i64, i64> = running.iter().map(renamed).collect();
+        let mut new_ids = own_ids.clone();
+        for lease in backup
+            .lease_rows()
+            .into_iter()
+            .filter(|lease| lease.ttl > policy.short_ttl)
+        {
+            if is_taken(&cluster, lease.id, lease.ttl) {
+                new_ids.insert(lease.id, new_lease_id(lease.id, !seed));
+            }
+            wanted.insert(*new_ids.get(&lease.id).unwrap_or(&lease.id), lease.ttl);
+        }
+        let pairs = Merge::new(&backup, Some(&cluster));
+        let selection = Selection::InUse {
+            rules: Rules::new(Arc::clone(&backup), Some(&cluster), policy),
+            revision: seen_revision.max(cluster.revision()).max(backup.revision()),
+            cluster,
+            new_ids: own_ids,
         };
-        let copied = prefixes(false);
-        // Keys that were arriving stay with their record, which only a cluster without moves takes from the backup.
-        let backup_moves = backup.moved.table().moves.iter();
-        let has_own_moves = moves.last_id > 0 || mutants::is("restore-omits-arrivals");
-        let arriving = backup_moves.filter(|moved| moved.arrival.is_some() && has_own_moves);
-        let arriving = arriving.flat_map(|moved| &moved.prefixes);
-        let omitted = Prefixes::new(prefixes(true).as_slice().iter().chain(arriving).cloned());
-        let in_copy = leases_within(&backup.snapshot, &copied);
-        let in_copy: BTreeSet<i64> = in_copy.iter().map(|lease| lease.id).collect();
-        let leases = backup.lease_rows();
-        let mut ended: BTreeMap<i64, &LeaseDigest> = running.iter().map(|lease| (lease.id, lease)).collect();
-        let mut used: BTreeSet<i64> = leases.iter().map(|lease| lease.id).collect();
-        used.extend(ended.keys());
-        used.insert(0);
+        Self {
+            new_ids,
+            ..Self::with_leases(backup, selection, pairs, &running, &wanted)
+        }
+    }
+
+    /// Plans the restore of `backup` into a cluster that has no keys to keep, with the leases `running` and the moved
+    /// prefixes `moves`. `seed` is a random number.
+    pub fn into_empty(
+        backup: Arc<View<E>>,
+        running: &[ChangedLease],
+        moves: &PrefixMoves,
+        policy: LeasePolicy,
+        seed: u64,
+    ) -> Self {
+        let saved_moves = backup.moved.table().moves.iter();
+        // Only a cluster without moves takes those of the backup.
+        let adopts = moves.last_id == 0 && !mutants::is("restore-omits-arrivals");
+        let adopted = prefixes_of(saved_moves.clone().filter(|_| adopts));
+        let (copied, removed): (Vec<&PrefixMove>, _) =
+            moves.moves.iter().partition(|moved| moved.removed_to.is_empty());
+        let arriving = saved_moves.filter(|moved| moved.phase() == MovePhase::Arriving && !adopts);
+        let omitted = prefixes_of(removed.into_iter().chain(arriving));
+
+        let running: BTreeMap<i64, i64> = running.iter().map(|lease| (lease.id, lease.ttl)).collect();
+        let mut wanted = running.clone();
+        wanted.retain(|_, ttl| *ttl > policy.short_ttl);
+        let moved = leases_within(&backup.snapshot, &adopted).into_iter();
+        let moved: BTreeSet<i64> = moved.map(|lease| lease.id).collect();
+        let locks = lock_leases(&backup);
         let mut new_ids = BTreeMap::new();
-        let mut lease_changes = Vec::new();
-        let kept = backup.surviving_leases(&leases, &ended);
-        for lease in leases {
-            if kept.contains(&lease.id) {
-                ended.remove(&lease.id);
+        for lease in backup.lease_rows() {
+            let is_unchanged = policy.short == ShortLeases::Keep || moved.contains(&lease.id);
+            let is_ended = !is_unchanged && locks.contains(&lease.id);
+            if is_ended {
+                wanted.remove(&lease.id);
+            } else if !is_unchanged && lease.ttl <= policy.short_ttl {
                 continue;
             }
-            // A lease with a moved key never expires, so the other keys need a lease of their own.
-            let sides: &[bool] = if in_copy.contains(&lease.id) {
-                &[false, true]
-            } else {
-                &[false]
-            };
-            for &is_copied in sides {
-                let mut ids = std::iter::repeat_with(|| (random() >> 1) as i64);
-                let id = ids.find(|id| used.insert(*id)).expect("the iterator is endless");
-                new_ids.insert((lease.id, is_copied), id);
-                let ttl = lease.ttl.max(1);
-                lease_changes.push(ChangedLease { id, ttl });
+            if is_ended || wanted.get(&lease.id).is_some_and(|ttl| *ttl != lease.ttl) {
+                new_ids.insert(lease.id, new_lease_id(lease.id, seed));
             }
+            wanted.insert(*new_ids.get(&lease.id).unwrap_or(&lease.id), lease.ttl.max(1));
         }
-        let open = RestoreOpen {
-            leases: (running.len() - ended.len() + lease_changes.len()) as u64,
-            moves: Some(without_timeouts(backup.moved.table())),
-            ..RestoreOpen::default()
-        };
-        // The holders of the ended leases find out first.
-        lease_changes.extend(ended.keys().map(|&id| ChangedLease { id, ttl: 0 }));
-        Self {
-            backup,
-            selected: Prefixes::default(),
-            next_event: None,
+        let selection = Selection::Empty {
+            rules: Rules::new(Arc::clone(&backup), None, policy),
+            adopted,
+            copied: prefixes_of(copied.into_iter()),
             omitted,
-            copied,
-            new_ids,
-            lease_changes,
-            ended_leases: ended.len(),
-            next_key: Some(Bytes::new()),
-            open,
-        }
+        };
+        let pairs = Merge::new(&backup, None);
+        let mut loads = Self::with_leases(backup, selection, pairs, &running, &wanted);
+        loads.new_ids = new_ids;
+        loads.open.moves = Some(without_timeouts(loads.backup.moved.table()));
+        loads
     }
 
     /// Plans the fill of a standby that has the leases `running`, and follows the keys with `prefixes` or all keys. It
     /// gets all leases, because later changes may attach its keys to any of them.
-    pub fn of_standby(backup: Arc<View<E>>, running: &[LeaseDigest], prefixes: &Prefixes) -> Self {
-        let mut ttls: BTreeMap<i64, i64> = running.iter().map(|lease| (lease.id, 0)).collect();
-        let leases = backup.lease_rows();
-        ttls.extend(leases.iter().map(|lease| (lease.id, lease.ttl.max(1))));
-        let open = RestoreOpen {
-            leases: leases.len() as u64,
-            moves: prefixes.is_empty().then(|| backup.moved.table().clone()),
-            users: Some(backup.auth().to_copy()),
-            ..RestoreOpen::default()
-        };
+    pub fn of_standby(backup: Arc<View<E>>, running: &[ChangedLease], prefixes: &Prefixes) -> Self {
+        let running = running.iter().map(|lease| (lease.id, lease.ttl)).collect();
+        let wanted = backup
+            .lease_rows()
+            .into_iter()
+            .map(|lease| (lease.id, lease.ttl.max(1)));
+        let pairs = Merge::new(&backup, None);
+        let mut loads = Self::with_leases(backup, Selection::Standby, pairs, &running, &wanted.collect());
+        loads.selected = prefixes.clone();
+        loads.next_event = Some(layout::revision_key(loads.backup.revision()));
+        loads.open.moves = prefixes.is_empty().then(|| loads.backup.moved.table().clone());
+        loads.open.users = Some(loads.backup.auth().to_copy());
+        loads
+    }
+
+    /// Returns the loads that replace the leases `running` with `wanted`, each a TTL by its ID.
+    fn with_leases(
+        backup: Arc<View<E>>,
+        selection: Selection<E>,
+        pairs: Merge<E>,
+        running: &BTreeMap<i64, i64>,
+        wanted: &BTreeMap<i64, i64>,
+    ) -> Self {
+        let created = wanted.iter().filter(|(id, ttl)| running.get(id) != Some(ttl));
+        let mut lease_changes: Vec<ChangedLease> = created.map(|(&id, &ttl)| ChangedLease { id, ttl }).collect();
+        let ended = running.iter().filter(|(id, _)| !wanted.contains_key(id));
+        // The holders of the ended leases find out first.
+        lease_changes.extend(ended.clone().map(|(&id, _)| ChangedLease { id, ttl: 0 }));
         Self {
-            selected: prefixes.clone(),
-            next_event: Some(layout::revision_key(backup.revision())),
             backup,
-            omitted: Prefixes::default(),
-            copied: Prefixes::default(),
+            selection,
+            pairs,
+            next_key: None,
+            selected: Prefixes::default(),
+            next_event: None,
             new_ids: BTreeMap::new(),
-            ended_leases: ttls.len() - leases.len(),
-            lease_changes: ttls.into_iter().map(|(id, ttl)| ChangedLease { id, ttl }).collect(),
-            next_key: Some(Bytes::new()),
-            open,
+            lease_changes,
+            ended_ttls: ended.map(|(_, ttl)| *ttl).collect(),
+            open: RestoreOpen {
+                leases: wanted.len() as u64,
+                ..RestoreOpen::default()
+            },
         }
     }
 
-    /// Returns the number of the running cluster's leases that the restore ends.
-    pub fn ended_leases(&self) -> usize {
-        self.ended_leases
+    /// Returns the TTLs of the running cluster's leases that the restore ends.
+    pub fn ended_ttls(&self) -> &[i64] {
+        &self.ended_ttls
     }
 
     /// Returns the next step that ends or creates leases, or `None` after the last.
@@ -195,30 +251,16 @@ impl<E: Engine> Loads<E> {
         if let Some(deletes) = self.next_deletes() {
             return Some(deletes);
         }
-        let from = self.next_key.take()?;
-        let snapshot = &self.backup.snapshot;
-        let mut pairs: Vec<(Bytes, StoredRecord)> = Vec::new();
+        let mut keys = Vec::new();
         let mut bytes = 0;
-        snapshot.visit_once(Family::Cur, &from, |key, row| {
-            if self.omitted.contains(key) || !self.selected.selects(key) {
-                return ControlFlow::Continue(());
+        while let Some(restored) = self.next_key.take().or_else(|| self.read_key()) {
+            bytes += restored.key.len() + restored.value.len();
+            if keys.len() == LOADED.rows || (bytes > LOADED.bytes && !keys.is_empty()) {
+                self.next_key = Some(restored);
+                break;
             }
-            let record = RecordRef::read(row);
-            bytes += key.len() + record.value.len();
-            let key = Bytes::copy_from_slice(key);
-            if pairs.len() == LOADED.rows || (bytes > LOADED.bytes && !pairs.is_empty()) {
-                self.next_key = Some(key);
-                return ControlFlow::Break(());
-            }
-            pairs.push((key, record.map(Bytes::copy_from_slice)));
-            ControlFlow::Continue(())
-        });
-        let records = pairs.iter_mut().map(|(_, record)| record);
-        values::load_all(records, |family, keys| snapshot.get_once(family, keys));
-        let keys: Vec<RestoredKey> = pairs
-            .into_iter()
-            .map(|(key, record)| self.restored(key, record))
-            .collect();
+            keys.push(restored);
+        }
         (!keys.is_empty()).then(|| RestoreLoad {
             keys,
             ..RestoreLoad::default()
@@ -253,31 +295,72 @@ impl<E: Engine> Loads<E> {
     }
 
     /// Returns the step that opens the cluster once it has all loads that were returned.
-    pub fn into_open(self) -> RestoreOpen {
+    pub fn into_open(mut self) -> RestoreOpen {
         assert!(
-            self.lease_changes.is_empty() && self.next_key.is_none(),
+            self.lease_changes.is_empty() && self.next_keys().is_none(),
             "a restore opens only after all its loads"
         );
         self.open
     }
 
-    /// Converts a loaded record, and adds it to the totals.
-    fn restored(&mut self, key: Bytes, record: StoredRecord) -> RestoredKey {
-        let record = record.loaded();
-        let new_id = self.new_ids.get(&(record.lease, self.copied.contains(&key)));
+    /// Reads the next key to load, and adds it to the totals.
+    fn read_key(&mut self) -> Option<RestoredKey> {
+        let (key, record) = loop {
+            let pair = self.pairs.next()?;
+            if let Some(record) = self.record(&pair) {
+                break (pair.key, record);
+            }
+        };
         let restored = RestoredKey {
             key,
             create_revision: record.create_revision,
             mod_revision: record.modified.main,
             mod_position: record.modified.sub,
             version: record.version,
-            lease: new_id.copied().unwrap_or(record.lease),
+            lease: record.lease,
             value: record.value,
         };
         let hash = row_hash(&restored.key, &record_of(&restored).encode());
         self.open.keys += 1;
         self.open.rows_hash = self.open.rows_hash.wrapping_add(hash);
-        restored
+        Some(restored)
+    }
+
+    /// Returns the record that a key gets.
+    fn record(&mut self, pair: &Pair) -> Option<Record> {
+        let key = &pair.key;
+        let saved_lease = pair.saved.as_ref().map_or(0, |saved| saved.lease);
+        let is_restored = match &mut self.selection {
+            Selection::Standby => self.selected.selects(key),
+            Selection::InUse {
+                rules,
+                cluster,
+                new_ids,
+                revision,
+            } => match rules.source(pair, Some(cluster)) {
+                Source::Cluster => {
+                    let mut record = values::load(&cluster.snapshot, pair.present.clone()?);
+                    *revision += 1;
+                    record.modified = Revision {
+                        main: *revision,
+                        sub: 0,
+                    };
+                    record.lease = *new_ids.get(&record.lease).unwrap_or(&record.lease);
+                    return Some(record);
+                }
+                source => source == Source::Backup,
+            },
+            Selection::Empty { omitted, .. } if omitted.contains(key) => false,
+            Selection::Empty { copied, .. } if copied.contains(key) => saved_lease == 0,
+            Selection::Empty { rules, adopted, .. } => {
+                adopted.contains(key)
+                    || rules.is_loaded_anyway(key, saved_lease)
+                    || rules.source(pair, None) == Source::Backup
+            }
+        };
+        let mut record = values::load(&self.backup.snapshot, pair.saved.clone().filter(|_| is_restored)?);
+        record.lease = *self.new_ids.get(&saved_lease).unwrap_or(&saved_lease);
+        Some(record)
     }
 }
 
@@ -325,77 +408,5 @@ impl<E: Engine> View<E> {
             ControlFlow::Continue(())
         });
         (keys, bytes)
-    }
-
-    /// Returns the next leases after the ID `after`, in the order of unsigned IDs. Reads all their keys.
-    pub fn lease_digests(&self, after: i64) -> Vec<LeaseDigest> {
-        let from = [&layout::lease(after)[..], &[0]].concat();
-        let rows = self.snapshot.scan(Family::Meta, &from, Some(&[layout::LEASE + 1]));
-        let mut keys = 0;
-        let mut digests = Vec::new();
-        for (key, row) in rows.take(LOADED.rows) {
-            digests.push(self.digest_of(LeaseRow::read(&key, &row), &mut keys));
-            if keys >= DIGESTED_KEYS {
-                break;
-            }
-        }
-        digests
-    }
-
-    /// Returns the IDs of those of this backup's `leases` that stay as they are in a cluster with the leases `running`.
-    fn surviving_leases(&self, leases: &[LeaseRow], running: &BTreeMap<i64, &LeaseDigest>) -> BTreeSet<i64> {
-        let is_unchanged = |lease: &&LeaseRow| {
-            let own = running.get(&lease.id);
-            own.is_some_and(|own| **own == self.digest_of(**lease, &mut 0))
-        };
-        let (unchanged, changed): (Vec<&LeaseRow>, Vec<&LeaseRow>) = leases.iter().partition(is_unchanged);
-        // The creation revision of the first changed key in each queue.
-        let mut first_changed: BTreeMap<Bytes, i64> = BTreeMap::new();
-        for (queue, created) in changed.iter().flat_map(|lease| self.queue_positions(lease.id)) {
-            let first = first_changed.entry(queue).or_insert(created);
-            *first = created.min(*first);
-        }
-        let is_overtaken =
-            |(queue, created): (Bytes, i64)| first_changed.get(&queue).is_some_and(|first| *first < created);
-        let ids = unchanged.iter().map(|lease| lease.id);
-        ids.filter(|id| !self.queue_positions(*id).into_iter().any(is_overtaken))
-            .collect()
-    }
-
-    /// Returns the queue and the creation revision of each key with which a lease holds or awaits a lock or a leadership.
-    /// etcd's clients name such a key after the lease.
-    fn queue_positions(&self, lease: i64) -> Vec<(Bytes, i64)> {
-        let suffix = format!("/{lease:x}");
-        let position = |key: Bytes| {
-            let queue = key.strip_suffix(suffix.as_bytes())?;
-            let row = self.snapshot.get(Family::Cur, &key)?;
-            Some((Bytes::copy_from_slice(queue), RecordRef::read(&row).create_revision))
-        };
-        self.lease_keys(lease).into_iter().filter_map(position).collect()
-    }
-
-    /// Returns the digest of `lease`, and adds the number of its keys to `keys`.
-    fn digest_of(&self, lease: LeaseRow, keys: &mut usize) -> LeaseDigest {
-        let mut digest = LeaseDigest {
-            id: lease.id,
-            ttl: lease.ttl,
-            keys_hash: None,
-        };
-        if self.membership.recorded_custody().is_partial() {
-            return digest;
-        }
-        let prefix = layout::lease_keys(lease.id);
-        let mut sum = 0_u64;
-        for attached in self
-            .snapshot
-            .keys(Family::Meta, &prefix, Some(&layout::prefix_end(&prefix)))
-        {
-            let key = &attached[layout::LEASE_KEY_PREFIX_BYTES..];
-            let row = self.snapshot.get(Family::Cur, key).expect("an attached key exists");
-            sum = sum.wrapping_add(values::rehash(&self.snapshot, key, &row));
-            *keys += 1;
-        }
-        digest.keys_hash = Some(sum);
-        digest
     }
 }

@@ -25,24 +25,33 @@
 //! | `external_sort` | sorts the exported keys by revision |
 //! | `import` | loads a snapshot file into an empty engine |
 //! | `changes` | extracts and replays the changes after a snapshot, for point-in-time restore |
-//! | `loads` | turns an imported state into the steps of a restore into a running cluster |
+//! | `rules`, `merge` | decide which record each key has after a restore into a running cluster |
+//! | `difference`, `loads` | turn those records into the steps of a staged restore, or of one that clears the cluster |
+//! | `summary` | counts what a restore changes |
 //! | `status`, `history_hash` | the equivalents of `etcdutl snapshot status` and `etcdutl hashkv` |
 
 mod changes;
+mod difference;
 mod export;
 mod external_sort;
 mod history_hash;
 mod import;
 mod loads;
+mod merge;
+mod rules;
 mod status;
+mod summary;
 
 pub use self::{
     changes::Gap,
+    difference::{Difference, MovesChanged},
     export::Export,
     history_hash::HistoryHash,
-    import::{Import, Imported, members_in, users_in},
+    import::{Import, Imported, index_in, members_in, users_in},
     loads::Loads,
+    rules::{LeasePolicy, ShortLeases},
     status::{Status, live_rows},
+    summary::{Summary, Tally},
 };
 
 pub use crate::format::state::REVISION_MAX;
@@ -61,6 +70,7 @@ const META: &str = "meta";
 
 const AUTH_ENABLED: &str = "authEnabled";
 const AUTH_REVISION: &str = "authRevision";
+const CONSISTENT_INDEX: &str = "consistent_index";
 const FINISHED_COMPACT: &str = "finishedCompactRev";
 /// The key in `meta` of the moved key prefixes. etcd ignores it.
 const MOVES: &str = "dipperPrefixMoves";

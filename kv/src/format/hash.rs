@@ -11,7 +11,7 @@
 
 use crate::format::{layout, record::Revision, state::State};
 use prost::Message;
-use proto::node::Membership;
+use proto::node::{Membership, PrefixMoves};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 /// A hash of the live keys at one revision.
@@ -43,4 +43,23 @@ pub fn chained(chain: u64, at: Revision, key: &[u8], row: Option<u64>) -> u64 {
 /// Returns a hash of the whole replicated state.
 pub fn of_state(state: &State, membership: &Membership) -> u64 {
     xxh3_64_with_seed(&membership.encode_to_vec(), xxh3_64(&state.encode()))
+}
+
+/// Returns a hash that is equal in a cluster and in a copy of it that was restored from a snapshot and the later changes.
+/// `leases` are the IDs and TTLs, in any order.
+pub fn of_content(
+    state: &State,
+    leases: impl Iterator<Item = (i64, i64)>,
+    auth_revision: u64,
+    moves: &PrefixMoves,
+) -> u64 {
+    let leases = leases.map(|(id, ttl)| xxh3_64_with_seed(&id.to_be_bytes(), ttl as u64));
+    let leases = leases.fold(0, u64::wrapping_add);
+    let numbers = [state.revision as u64, state.rows_hash, leases, auth_revision].map(u64::to_be_bytes);
+    xxh3_64_with_seed(&moves.encode_to_vec(), xxh3_64(numbers.as_flattened()))
+}
+
+/// Returns the hash of the staged chunk with `number`, which is encoded in `row`.
+pub fn of_chunk(number: u64, row: &[u8]) -> u64 {
+    xxh3_64_with_seed(row, number)
 }

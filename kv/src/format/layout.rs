@@ -24,6 +24,10 @@
 //!       p name                               a role
 //!       w                                    the position reached in the followed cluster: see `follow`
 //!       o                                    the key prefixes that have moved to other clusters: see `moved`
+//!       x lease (8)                          a restore has ended the lease's renewals
+//!       200 restore (8) number (8)           a staged chunk of a restore is in `val`
+//! val   main (8) sub (8) length (4)          a large value: see `large_values`
+//!       200 restore (8) number (8)           that chunk. No revision begins with this byte
 //! ```
 //! Numbers are big-endian. The `g`, `v` and `j` rows are ordered by revision, so the rows that a compaction makes
 //! obsolete can be found with one short scan, without reading any events.
@@ -71,6 +75,12 @@ pub const REPLACED_AT: u8 = b'v';
 pub const JOURNAL: u8 = b'j';
 /// The first byte of the count index's rows.
 pub const COUNT_INDEX: u8 = b'f';
+
+/// The first byte of the rows of leases that can no longer be renewed.
+pub const ENDED_LEASE: u8 = b'x';
+/// The first byte of the rows of staged chunks, in both `meta` and `val`.
+pub const STAGED_CHUNK: u8 = 200;
+const _: () = assert!(i64::MAX.to_be_bytes()[0] < STAGED_CHUNK);
 
 /// The length of an encoded revision.
 pub const REVISION_BYTES: usize = 16;
@@ -139,6 +149,16 @@ pub fn lease(id: i64) -> Bytes {
 /// Returns the key of the row with a lease's start.
 pub fn lease_start(id: i64) -> Bytes {
     prefixed(LEASE_START, &[&id.to_be_bytes()])
+}
+
+/// Returns the key of the row that marks a lease as ended.
+pub fn ended_lease(id: i64) -> Bytes {
+    prefixed(ENDED_LEASE, &[&id.to_be_bytes()])
+}
+
+/// Returns the key of a chunk that the restore `id` has staged.
+pub fn staged_chunk(id: u64, number: u64) -> Bytes {
+    prefixed(STAGED_CHUNK, &[&id.to_be_bytes(), &number.to_be_bytes()])
 }
 
 /// Returns the key of the row of the term whose first entry has `index`.

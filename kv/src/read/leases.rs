@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use proto::{Error, Prefixes};
+use proto::{Error, Prefixes, node::ChangedLease};
 
 use crate::{
     auth::{self, KeyRanges},
@@ -15,6 +15,8 @@ use crate::{
         view::{LeaseRow, View, lease_clock_ms, lease_rows, lease_starts_ms},
     },
 };
+
+const LEASES_PER_PAGE: usize = 4096;
 
 /// A lease change that the lease expiry timer must know about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,6 +92,26 @@ impl<E: Engine> View<E> {
             id,
             ttl: layout::number_at(&row, 0),
         })
+    }
+
+    /// Returns whether a restore has ended the renewals of a lease. Such a lease lasts until it expires or is revoked.
+    pub fn is_lease_ended(&self, id: i64) -> bool {
+        self.ended_leases.contains(&id)
+    }
+
+    /// Returns `ids` with 0, which no lease has, in place of each ended lease.
+    pub fn without_ended_leases(&self, ids: &[i64]) -> Vec<i64> {
+        ids.iter()
+            .map(|&id| if self.is_lease_ended(id) { 0 } else { id })
+            .collect()
+    }
+
+    /// Returns the next leases after the ID `after`, in the order of unsigned IDs. May read the disk.
+    pub fn lease_page(&self, after: i64) -> Vec<ChangedLease> {
+        let from = [&layout::lease(after)[..], &[0]].concat();
+        let rows = self.snapshot.scan(Family::Meta, &from, Some(&[layout::LEASE + 1]));
+        let leases = rows.take(LEASES_PER_PAGE).map(|(key, row)| LeaseRow::read(&key, &row));
+        leases.map(|LeaseRow { id, ttl }| ChangedLease { id, ttl }).collect()
     }
 
     /// Returns the keys attached to a lease, in order. May read the disk.

@@ -38,7 +38,7 @@ use proto::{
     etcdserverpb::{AlarmMember, AlarmType, RangeRequest, RangeResponse},
     node::{Custody, Membership, Transfer, Transfers},
 };
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 pub(crate) use proto::CLOSED_FOR_RESTORE;
 /// The error for a write to a standby.
@@ -53,6 +53,7 @@ pub struct View<E: Engine> {
     pub(crate) auth: Arc<Auth>,
     pub(crate) moved: Arc<Moved>,
     pub(crate) leases_total: usize,
+    pub(crate) ended_leases: Arc<BTreeSet<i64>>,
     pub(crate) shared: Arc<Shared>,
 }
 
@@ -66,6 +67,7 @@ impl<E: Engine> Clone for View<E> {
             auth: self.auth.clone(),
             moved: self.moved.clone(),
             leases_total: self.leases_total,
+            ended_leases: self.ended_leases.clone(),
             shared: self.shared.clone(),
         }
     }
@@ -311,7 +313,14 @@ impl<E: Engine> View<E> {
 
     /// Returns the last revision created at or before `time_ms`. May read the disk, and takes longer for older times.
     pub fn at_time(&self, time_ms: u64) -> AtTime {
-        journal::at_time(&self.snapshot, &self.state, time_ms)
+        let found = journal::at_time(&self.snapshot, &self.state, time_ms);
+        // The revision at which a restore has reopened the cluster has no journal row.
+        let restore = self.membership.finished_restores().next_back();
+        let restore = restore.filter(|last| last.time_ms <= time_ms && last.revision == self.compact_revision());
+        match (found, restore) {
+            (AtTime::Before(_), Some(last)) => AtTime::Revision(last.revision, last.time_ms),
+            _ => found,
+        }
     }
 
     /// Validates a range request and resolves its revision.

@@ -104,6 +104,7 @@ pub(super) fn apply<E: Engine>(
         let (term, index, id) = (entry.term, entry.index, batch.term_id);
         lineage::begin_term(writer, TermStart { term, index, id });
     }
+    writer.time_ms = batch.time_ms;
     let mut lease_changes = Vec::new();
     let (mut tally, mut traces) = (Tally::default(), Vec::new());
     let mut journal = journal::Entry::new(batch, writer.state.revision);

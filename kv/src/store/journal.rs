@@ -4,7 +4,10 @@ use bytes::Bytes;
 use prost::Message;
 use proto::{
     Error,
-    node::{Author, ChangeAuth, ChangedLease, Command, CommandBatch, Journal, change_auth::Change, command::Op},
+    node::{
+        Author, ChangeAuth, ChangedLease, Command, CommandBatch, Journal, change_auth::Change, command::Op,
+        restore_step::Step,
+    },
 };
 
 use crate::{
@@ -22,6 +25,9 @@ pub(crate) struct Entry {
     /// Whether the entry replays another cluster's changes. The journal rows of such changes are copied from that
     /// cluster.
     is_replay: bool,
+    /// Whether the entry has a step of a committed restore. Its leases belong to the new state, which the archive must
+    /// not continue the old one with.
+    is_swap: bool,
 }
 
 impl Entry {
@@ -35,6 +41,7 @@ impl Entry {
             },
             revision,
             is_replay: false,
+            is_swap: false,
         }
     }
 
@@ -61,6 +68,7 @@ impl Entry {
             (self.row.first, self.revision, self.is_replay) = (revision + 1, revision, true);
             return;
         }
+        self.is_swap |= matches!(&command.op, Some(Op::RestoreStep(step)) if matches!(step.step, Some(Step::Swap(_))));
         if revision == self.revision {
             return;
         }
@@ -89,7 +97,7 @@ impl Entry {
 
     /// Finishes the journal row and returns its key and value, or `None` if the entry has nothing to record.
     pub(crate) fn end(mut self, index: u64, leases: &[LeaseChange]) -> Option<(Bytes, Bytes)> {
-        if !self.is_replay {
+        if !self.is_replay && !self.is_swap {
             self.row.leases = leases.iter().filter_map(changed).collect();
         }
         let Journal {

@@ -144,7 +144,7 @@ impl<E: Engine> Store<E> {
         if let Some(held) = HeldHistory::open(hold, self.options.step, &rows, self.state.compact_revision, &mut batch) {
             self.engine.write(&batch);
             self.set_held(held);
-            if self.membership().recorded_custody().is_partial() {
+            if self.membership().is_cleared() {
                 // The stored floor may be from before the clear.
                 self.advance_hold();
             }
@@ -266,15 +266,17 @@ impl<E: Engine> Store<E> {
             .map_or(self.state.compact_revision, HeldHistory::floor)
     }
 
-    /// Deletes some of the tombstones, replaced blobs and journal rows that a compaction made obsolete. Returns false
-    /// when none are left. Neither the timing of a sweep nor losing it in a crash changes any result or hash.
+    /// Deletes some of the tombstones, replaced blobs and journal rows that a compaction made obsolete, and of the
+    /// chunks of restores that have ended. Returns false when none are left. Neither the timing of a sweep nor losing it in a crash changes any result or hash.
     ///
     /// With a [`HistoryHold`], call it periodically: it also applies changes to the hold.
     pub fn sweep(&mut self) -> bool {
         let is_measuring = self.advance_hold();
         let (compacted, floor) = (self.state.compact_revision, self.history_floor());
         let mut batch = Batch::default();
-        let has_more = self.sweeper.step(&self.view.snapshot, compacted, floor, &mut batch);
+        let staging_id = self.membership().staging.as_ref().map(|staging| staging.id);
+        let has_more = self.sweeper.step(&self.view.snapshot, compacted, floor, &mut batch)
+            | self.sweeper.drop_chunks(&self.view.snapshot, staging_id, &mut batch);
         if !batch.is_empty() {
             // The swept rows free their space only with another flush.
             self.reclaimed = -1;
@@ -287,7 +289,7 @@ impl<E: Engine> Store<E> {
     fn advance_hold(&mut self) -> bool {
         let Some(held) = &mut self.held else { return false };
         let (before, mut batch) = (held.floor(), Batch::default());
-        if self.registry.membership.recorded_custody().is_partial() {
+        if self.registry.membership.is_cleared() {
             // The restore deletes the values that the held events refer to.
             held.release_through(self.state.compact_revision);
         }
@@ -389,7 +391,7 @@ impl<E: Engine> Store<E> {
                 break;
             }
         }
-        if self.membership().recorded_custody().is_partial() {
+        if self.membership().is_cleared() {
             // The sweep must be complete before a load. Out-of-line values are stored by revision, so a late sweep of
             // an old one could delete a restored one.
             while self.sweep() {}
@@ -428,6 +430,7 @@ impl<E: Engine> Store<E> {
     pub(crate) fn write<T>(&mut self, change: impl FnOnce(&mut Writer<'_, E>) -> (T, Vec<IndexedHash>)) -> T {
         let shared = self.shared.clone();
         let was_compacted = self.state.compact_revision;
+        let was_membership = Arc::clone(self.membership());
         self.reference_rules.floor = self.reference_window.floor();
         let mut writer = Writer::new(
             &self.engine,
@@ -445,6 +448,9 @@ impl<E: Engine> Store<E> {
             self.reference_window.advance(self.state.compact_revision);
             self.reference_rules.far.compact(self.state.compact_revision);
             self.sweeper.resume();
+        }
+        if !Arc::ptr_eq(&was_membership, self.membership()) {
+            self.sweeper.resume_chunks();
         }
         self.sweep();
         done

@@ -36,6 +36,8 @@ pub(crate) struct Registry {
     pub(crate) lease_clock_ms: Option<u64>,
     /// The reading of the lease clock at which the TTL of a long lease began, by lease ID.
     pub(crate) lease_starts_ms: BTreeMap<i64, u64>,
+    /// The leases that can no longer be renewed.
+    pub(crate) ended_leases: Arc<BTreeSet<i64>>,
     /// The active alarms, as (alarm type, member ID).
     pub(crate) alarms: BTreeSet<(i32, u64)>,
     /// The member table. It is empty until the store is bootstrapped or replaced by a snapshot.
@@ -57,6 +59,8 @@ impl Registry {
             .collect();
         let alarms = rows.scan(Family::Meta, &[layout::ALARM], Some(&[layout::ALARM + 1]));
         let alarms = alarms.map(|(key, _)| alarm_of(&key)).collect();
+        let ended = rows.keys(Family::Meta, &[layout::ENDED_LEASE], Some(&[layout::ENDED_LEASE + 1]));
+        let ended_leases = Arc::new(ended.map(|key| layout::number_at(&key, 1)).collect());
         let membership = stored_membership(rows);
         let is_bootstrapped = membership.is_some();
         let followed = rows.get(Family::Meta, layout::FOLLOWED).map(|row| {
@@ -69,6 +73,7 @@ impl Registry {
             leases,
             lease_clock_ms: view::lease_clock_ms(rows),
             lease_starts_ms: view::lease_starts_ms(rows).into_iter().collect(),
+            ended_leases,
             alarms,
             membership: Arc::new(membership.unwrap_or_default()),
             is_bootstrapped,
@@ -100,6 +105,7 @@ impl Registry {
             auth: self.auth.clone(),
             moved: self.moved.clone(),
             leases_total: self.leases.len(),
+            ended_leases: self.ended_leases.clone(),
             shared: shared.clone(),
         })
     }

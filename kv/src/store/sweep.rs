@@ -1,4 +1,4 @@
-//! Incrementally deletes the rows that a compaction made obsolete.
+//! Incrementally deletes the rows that a compaction, or the end of a restore, made obsolete.
 
 use bytes::Bytes;
 
@@ -13,6 +13,8 @@ use crate::{
     options::Portion,
 };
 
+const FIRST_CHUNK: Bytes = Bytes::from_static(&[layout::STAGED_CHUNK]);
+
 /// The progress of deleting obsolete tombstones, replaced blobs and journal rows.
 pub(super) struct Sweeper {
     /// Whether all rows that compactions made obsolete are deleted.
@@ -22,6 +24,8 @@ pub(super) struct Sweeper {
     swept: [Bytes; 3],
     /// The key of the first event that [`Self::drop_copies`] has not seen.
     unseen: Bytes,
+    /// The key from which staged chunks may be obsolete, or `None` if none are.
+    next_chunk: Option<Bytes>,
     step: Portion,
 }
 
@@ -30,6 +34,7 @@ impl Sweeper {
         Self {
             step,
             unseen: Bytes::new(),
+            next_chunk: Some(FIRST_CHUNK),
             is_done: false,
             swept: [layout::TOMBSTONE_AT, layout::REPLACED_AT, layout::JOURNAL]
                 .map(|kind| Bytes::copy_from_slice(&[kind])),
@@ -81,6 +86,35 @@ impl Sweeper {
         self.drop_copies(rows, compacted, &mut left, batch);
         self.is_done = !left.is_used_up();
         !self.is_done
+    }
+
+    /// Records that staged chunks may have become obsolete.
+    pub(super) fn resume_chunks(&mut self) {
+        self.next_chunk = Some(FIRST_CHUNK);
+    }
+
+    /// Adds the deletion of some chunks to `batch`, except those of the restore `kept_id`. Returns whether more are left.
+    ///
+    /// A swap cannot delete its own chunk: a crash could keep that deletion and undo the rest, and the replay would lack
+    /// the chunk.
+    pub(super) fn drop_chunks(&mut self, rows: &impl Rows, kept_id: Option<u64>, batch: &mut Batch) -> bool {
+        let Some(from) = self.next_chunk.take() else {
+            return false;
+        };
+        let end = Bytes::from_static(&[layout::STAGED_CHUNK + 1]);
+        let [kept_from, kept_to] = match kept_id {
+            Some(id) => [0, u64::MAX].map(|number| layout::staged_chunk(id, number)),
+            None => [end.clone(), end.clone()],
+        };
+        let ranges = [(&from, &kept_from), ((&from).max(&kept_to), &end)];
+        let ranges = ranges.into_iter().filter(|(from, to)| from < to);
+        let mut keys = ranges.flat_map(|(from, to)| rows.keys(Family::Meta, from, Some(to)));
+        for key in keys.by_ref().take(self.step.rows) {
+            batch.delete(Family::Val, key.clone());
+            batch.delete(Family::Meta, key);
+        }
+        self.next_chunk = keys.next();
+        self.next_chunk.is_some()
     }
 
     /// Rewrites the deletes of the compacted revision that consist mostly of the previous value. A watch may still start

@@ -1,7 +1,8 @@
-//! Lets a client notice that a cluster with the same ID has another history, as after a wipe. See [`HISTORY_KEY`].
+//! Lets a client notice that a cluster with the same ID has another history, as after a wipe or a restore. See [`HISTORY_KEY`].
 //!
 //! A mark names a committed entry, as `TERM.INDEX.ID`. Every later state of the same cluster has that entry. The member
-//! does the comparison, because members differ in how far back they know their terms.
+//! does the comparison, because members differ in how far back they know their terms. A restore keeps the log, so a fourth
+//! number is the revision of the latest one, or 0. Release 0.7 omits it.
 
 use std::sync::Arc;
 
@@ -19,7 +20,7 @@ pub(crate) fn attach<M: Member, B>(
     request: Request<B>,
     respond: impl FnOnce(Request<B>) -> ResponseFuture,
 ) -> ResponseFuture {
-    let Some(seen) = request.headers().get(HISTORY_KEY).map(parse) else {
+    let Some(seen) = request.headers().get(HISTORY_KEY).cloned() else {
         return respond(request);
     };
     let (member, response) = (Arc::clone(member), respond(request));
@@ -27,37 +28,37 @@ pub(crate) fn attach<M: Member, B>(
         // A linearizable read has caught up once it has a response.
         let Ok(mut response) = response.await;
         if let Some((lineage, committed)) = member.history() {
-            let value = next_mark(&lineage, committed, seen).map_or(HeaderValue::from_static(OTHER_HISTORY), format);
-            response.headers_mut().insert(HISTORY_KEY, value);
+            let view = member.view();
+            let restored = view.membership().finished_restores().next_back();
+            let mark = respond_to(
+                &seen,
+                &lineage,
+                committed,
+                restored.map_or(0, |record| record.revision as u64),
+            );
+            response.headers_mut().insert(HISTORY_KEY, mark);
         }
         Ok(response)
     })
 }
 
-/// Returns the mark of the entry `committed`, unless the log certainly lacks the entry that the client has `seen`.
-fn next_mark(lineage: &Lineage, committed: u64, seen: Option<TermStart>) -> Option<TermStart> {
-    let is_lacking = |seen: TermStart| lineage.term_covering(seen.index).is_some_and(|own| !own.matches(&seen));
-    if committed == 0 || seen.is_some_and(is_lacking) {
-        return None;
+/// Returns the mark of the entry `committed`, unless the history certainly differs from the one that the client has `seen`.
+fn respond_to(seen: &HeaderValue, lineage: &Lineage, committed: u64, restored_at: u64) -> HeaderValue {
+    let numbers = seen.to_str().unwrap_or_default().split('.');
+    let numbers: Vec<u64> = numbers.map_while(|number| number.parse().ok()).take(4).collect();
+    let is_other = match numbers[..] {
+        [_, _, _, seen_restore] if seen_restore != restored_at => true,
+        [term, index, id, ..] => {
+            let own = lineage.term_covering(index);
+            own.is_some_and(|own| !own.matches(&TermStart { term, index, id }))
+        }
+        _ => false,
+    };
+    match lineage.term_covering(committed).filter(|_| committed > 0 && !is_other) {
+        Some(TermStart { term, id, .. }) => HeaderValue::try_from(format!("{term}.{committed}.{id}.{restored_at}"))
+            .expect("digits and dots are valid in a header"),
+        None => HeaderValue::from_static(OTHER_HISTORY),
     }
-    Some(TermStart {
-        index: committed,
-        ..lineage.term_covering(committed)?
-    })
-}
-
-fn parse(mark: &HeaderValue) -> Option<TermStart> {
-    let mut numbers = mark.to_str().ok()?.split('.').map(str::parse);
-    let mut next = || numbers.next()?.ok();
-    Some(TermStart {
-        term: next()?,
-        index: next()?,
-        id: next()?,
-    })
-}
-
-fn format(TermStart { term, index, id }: TermStart) -> HeaderValue {
-    HeaderValue::try_from(format!("{term}.{index}.{id}")).expect("digits and dots are valid in a header")
 }
 
 #[cfg(test)]
@@ -74,17 +75,19 @@ mod tests {
             ..Lineage::default()
         };
         for (case, seen, wanted) in [
-            ("first request", "none", Some("5.35.8")),
-            ("malformed", "3.x", Some("5.35.8")),
-            ("earlier term", "3.29.7", Some("5.35.8")),
-            ("ahead in the same term", "5.99.8", Some("5.35.8")),
-            ("older than the known terms", "2.19.6", Some("5.35.8")),
-            ("founded again", "3.25.9", None),
-            ("rolled back", "3.30.7", None),
-            ("later term", "6.40.9", None),
+            ("first request", "none", "5.35.8.40"),
+            ("malformed", "3.x", "5.35.8.40"),
+            ("earlier term", "3.29.7", "5.35.8.40"),
+            ("ahead in the same term", "5.99.8", "5.35.8.40"),
+            ("older than the known terms", "2.19.6", "5.35.8.40"),
+            ("same restore", "3.29.7.40", "5.35.8.40"),
+            ("restored since", "3.29.7.0", OTHER_HISTORY),
+            ("founded again", "3.25.9", OTHER_HISTORY),
+            ("rolled back", "3.30.7", OTHER_HISTORY),
+            ("later term", "6.40.9", OTHER_HISTORY),
         ] {
-            let mark = next_mark(&lineage, 35, parse(&HeaderValue::from_static(seen)));
-            assert_eq!(mark.map(format), wanted.map(HeaderValue::from_static), "{case}");
+            let mark = respond_to(&HeaderValue::from_static(seen), &lineage, 35, 40);
+            assert_eq!(mark, wanted, "{case}");
         }
     }
 }

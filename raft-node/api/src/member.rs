@@ -128,6 +128,8 @@ pub struct ClusterStatus {
     pub raft_index: u64,
     /// Whether no quorum has disk space for writes that add data, so that they must be rejected.
     pub disk_full: bool,
+    /// The bytes that a quorum can still write in order to delete keys.
+    pub delete_room_bytes: u64,
     /// Whether this member has caught up with a current leader's commit index since startup. While this is `false`, a
     /// local read could return older data than the member served before it restarted.
     pub serving: bool,

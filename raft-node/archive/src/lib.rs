@@ -5,6 +5,7 @@
 //!   dipper-archive                                      shows that a directory is no bare mount point
 //!   <timeline>/claim, <timeline>/owners/...             the data directories whose history this is
 //!   <timeline>/peer-urls/...                            the addresses of their members
+//!   <timeline>/restores/00000000000000004711            the record of a restore into the running cluster
 //!   <timeline>/lost-writes                              the cluster lacks its last writes; an operator deletes this
 //!   <timeline>/changes/00000000000000000017             the changes of some entries, in log order, or a heartbeat
 //!   <timeline>/snapshots/00000000000000000015-...db     a snapshot in etcd's format, continued by 15, 16, ...
@@ -16,9 +17,9 @@
 //!
 //! | side | modules |
 //! |---|---|
-//! | writing | `archiver` decides; `ownership` finds the timeline, `head` its end; `snapshots`, `retention`, `health` |
+//! | writing | `archiver` decides; `ownership` finds the timeline, `head` its end; `snapshots`, `retention`, `health`; `recording` |
 //! | reading | `target` and `time_search` select a position, `replay` reads up to it, `restore` rebuilds it; `verify`, `spans`, `whole_objects`, `tail` |
-//! | both | `catalog`, `sharing`, `timeline`, `objects`, `change_object`, `names`, `encryption`, `storage` |
+//! | both | `catalog`, `sharing`, `timeline`, `objects`, `change_object`, `names`, `encryption`, `storage`, `restore_records` |
 //!
 //! `kv::backup` defines the changes. The server provides them through [`Source`].
 
@@ -32,8 +33,10 @@ mod health;
 mod names;
 mod objects;
 mod ownership;
+mod recording;
 mod replay;
 mod restore;
+mod restore_records;
 mod retention;
 mod sharing;
 #[cfg(test)]
@@ -56,6 +59,7 @@ pub use self::{
     encryption::{Encryptor, Identities, KeyKind, KeyPair, Recipients, is_encrypted},
     error::Error,
     health::{Health, Restorable},
+    recording::Recording,
     replay::Entries,
     restore::{OnProgress, Progress, RestoreError},
     snapshots::Snapshot,

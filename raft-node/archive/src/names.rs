@@ -62,6 +62,15 @@ pub fn peer_url(timeline: u64, url: &str) -> Path {
     Path::from(format!("{timeline:016x}/peer-urls/{hash:016x}"))
 }
 
+pub fn restores(timeline: u64) -> Path {
+    Path::from(format!("{timeline:016x}/restores"))
+}
+
+/// Returns the path of the record of the restore that reopened the cluster at `revision`.
+pub fn restore(timeline: u64, revision: i64) -> Path {
+    Path::from(format!("{timeline:016x}/restores/{revision:020}"))
+}
+
 pub fn expiries(timeline: u64) -> Path {
     Path::from(format!("{timeline:016x}/expired"))
 }

@@ -5,7 +5,7 @@ use std::future::Future;
 
 use bytes::Bytes;
 use futures_util::stream::BoxStream;
-use proto::node::{ArchivedEntry, Journal, Place};
+use proto::node::{ArchivedEntry, Journal, Place, RestoreRecord};
 
 use crate::Error;
 
@@ -102,13 +102,18 @@ pub trait Source: Send + Sync + 'static {
     /// Returns the peer URLs of all members.
     fn peer_urls(&self) -> Vec<String>;
 
+    /// Returns the finished restores into this cluster, without the fields that only root may see.
+    fn restores(&self) -> Vec<RestoreRecord> {
+        Vec::new()
+    }
+
     /// Waits until this member has applied every acknowledged write. Returns false if it cannot reach a quorum.
     fn catch_up(&self) -> impl Future<Output = bool> + Send;
 
     /// Returns the journal record of the entry that ends at `position`, or `None` if this history has none there.
     fn journal_at(&self, position: Place) -> impl Future<Output = Result<Option<Journal>, Compacted>> + Send;
 
-    /// Returns all entries after `position`, or the first ones that together exceed `bytes_max`.
+    /// Returns all entries after `position`, or the first ones up to a gap or beyond `bytes_max`.
     fn changes_after(
         &self,
         position: Place,

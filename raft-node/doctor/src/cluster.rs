@@ -9,7 +9,7 @@ use std::{
 use proto::{
     LAST_RELEASE, OLDEST_PEER_VERSION,
     etcdserverpb::AlarmMember,
-    node::{PrefixMove, Restore},
+    node::{PrefixMove, Restore, RestoreRecord},
 };
 
 use crate::{Metrics, Notices};
@@ -26,6 +26,8 @@ pub struct Cluster {
     pub moves: Vec<PrefixMove>,
     /// The latest restore into the running cluster. `None` if it could not be read.
     pub restore: Option<Restore>,
+    /// The finished restores, oldest first. Empty if they could not be read.
+    pub restores: Vec<RestoreRecord>,
     /// The clients that requested moved keys during the observation, by prefix.
     pub clients_of_moved: BTreeMap<Vec<u8>, BTreeSet<String>>,
     /// The endpoints that `dipperctl` was given. They may belong to other clusters.

@@ -34,9 +34,9 @@ fn archive_keeps_its_timeline_and_dates_only_whole_states() {
     let site = site.start();
     fill(&site, 0, "first");
     await_archived(&site);
-    let (first, first_state) = (moment(), site.state(0).1);
+    let (first, first_state) = (moment(), restorable(&site, 0));
     fill(&site, 0, "second");
-    let second_state = site.state(0).1;
+    let second_state = restorable(&site, 0);
     let stalled = Stalled::close(&site);
     let closed = moment();
     let read = |time: &str| format!("get key --print-value-only --at {time} --from {archive}");
@@ -54,7 +54,7 @@ fn archive_keeps_its_timeline_and_dates_only_whole_states() {
     restore(&site, &format!("--from {archive} --at {first}"));
     await_archived(&site);
     let restored = moment();
-    assert_eq!(site.state(0).1, first_state);
+    restorable(&site, 0).assert_copies(&first_state);
     fill(&site, 0, "third");
     await_archived(&site);
     assert_no_failure_is_logged(&site);
@@ -67,6 +67,8 @@ fn archive_keeps_its_timeline_and_dates_only_whole_states() {
 
     for (time, value) in [(&first, "first"), (&closed, "second"), (&restored, "first")] {
         assert_eq!(site.run(0, &read(time)).lines().next(), Some(value), "at {time}");
+    }
+    for time in [&first, &closed] {
         site.assert_fails(0, &format!("get key --at {time}"), "add --from");
     }
     site.assert_fails(0, &read(&cleared), "gap");
@@ -79,11 +81,11 @@ fn archive_keeps_its_timeline_and_dates_only_whole_states() {
 
     // This key has an older revision than at that time, and another value.
     restore(&site, &format!("--from {archive} --at {restored}"));
-    assert_eq!(site.state(0).1, first_state);
+    restorable(&site, 0).assert_copies(&first_state);
     site.run(0, &format!("undo key --to {closed} --from {archive} --yes"));
     assert_eq!(site.run(0, "get key --print-value-only"), "second\n");
     restore(&site, &format!("--from {archive} --at {closed}"));
-    assert_eq!(site.state(0).1, second_state);
+    restorable(&site, 0).assert_copies(&second_state);
 }
 
 #[test]
@@ -118,4 +120,29 @@ fn periodic_jobs_wait_for_a_restore_and_continue_after_it() {
     await_metric(&site, 0, "dipper_row_checks_total", |count| count > checks + 1.0);
     assert_eq!(site.cluster.metric(0, "dipper_backup_failures_total"), 0.0);
     assert_no_failure_is_logged(&site);
+}
+
+#[test]
+fn archive_has_the_last_write_before_a_staged_restore_and_no_state_within_it() {
+    let mut site = Site::new(1, &[]);
+    let archive = directory(&site, "archive");
+    site.add_to_all(&format!("--backup-to={archive}"));
+    let site = site.start();
+    fill(&site, 0, "saved");
+    await_archived(&site);
+    let backup = save(&site);
+    fill(&site, 0, "replaced");
+    let mut command = restore_slowly(&site, &backup, 3);
+    let swapping = moment();
+    assert!(command.0.wait().unwrap().success());
+    await_archived(&site);
+    assert_no_failure_is_logged(&site);
+    site.run(0, &format!("snapshot verify --from {archive}"));
+    let record = block_on(site.client(0).restores()).unwrap().remove(0);
+    let read = |revision| format!("get key --print-value-only --rev {revision} --from {archive}");
+    for (revision, value) in [(record.replaced_revision, "replaced"), (record.revision, "saved")] {
+        assert_eq!(site.run(0, &read(revision)).lines().next(), Some(value));
+    }
+    site.assert_fails(0, &read(record.replaced_revision + 1), "gap");
+    site.assert_fails(0, &format!("get key --at {swapping} --from {archive}"), "gap");
 }

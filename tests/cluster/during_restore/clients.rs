@@ -2,7 +2,7 @@
 
 use std::{thread, time::Duration};
 
-use dipper_client::{RegistrationState, ServerError};
+use dipper_client::{Error, RegistrationState, ServerError};
 use proto::v3lockpb::{LockRequest, lock_client::LockClient};
 use testkit::{http::ask, rpc::runtime, site::WITHIN};
 
@@ -25,34 +25,28 @@ fn helpers_of_the_client_recover_from_a_restore() {
     fill(&site, 0, "lost");
     let cache = within(client.cache("only/")).unwrap();
     let idle = within(client.cache("idle/")).unwrap();
-    let lock = within(client.lock("lock").ttl(30)).unwrap();
-    let election = client.election("election").ttl(30);
+    let lock = within(client.lock("lock").ttl(9)).unwrap();
+    let election = client.election("election").ttl(9);
     let leadership = within(election.campaign("lost")).unwrap();
     let mut leaders = election.observe();
     assert!(within(leaders.changed()).unwrap().is_some());
     let late = within(client.register("services/late", "2").ttl(30)).unwrap();
 
-    Stalled::close(&site).clear();
-    wait_for("the caches to notice", || {
-        cache.error().is_some() && idle.error().is_some()
-    });
-    assert!(cache.get("only/lost").is_some(), "a cache keeps its last state");
-    restore(&site, &backup);
+    restore(&site, &format!("{backup} --lock-wait 1s"));
 
     for lost in [within(lock.lost()), within(leadership.lost())] {
         assert_eq!(lost.row(), Some(&ServerError::LeaseNotFound));
     }
-    let revision = site.state(0).0;
+    let revision = within(client.restores()).unwrap()[0].revision;
     within(cache.wait_for(revision));
     within(idle.wait_for(revision));
     let keys: Vec<_> = cache.view().entries().map(|kv| kv.key.clone()).collect();
     assert_eq!(keys, ["only/saved"]);
-    assert_eq!(within(leaders.changed()).unwrap(), None);
+    while within(leaders.changed()).unwrap().is_some() {}
     let next = within(client.lock("lock")).unwrap();
     assert!(next.fencing_token() > lock.fencing_token());
     assert!(!within(client.txn().when(lock.is_owner())).unwrap().succeeded);
-    // The backup's holder is gone, so its lock expires.
-    drop(within(client.lock("released")).unwrap());
+    assert_eq!(within(client.get("released/").prefix()).unwrap().count, 0);
     for (key, registration) in [("services/early", early), ("services/late", late)] {
         wait_for(key, || {
             let lease_id = within(client.get(key)).unwrap().kvs.first().map_or(0, |kv| kv.lease);
@@ -62,7 +56,7 @@ fn helpers_of_the_client_recover_from_a_restore() {
 }
 
 #[test]
-fn unchanged_lock_stays_held_and_no_lease_expires_while_closed() {
+fn kept_lock_stays_held_and_no_lease_expires_while_closed() {
     let site = Site::new(1, &[]).start();
     let client = site.client(0);
     let lock = within(client.lock("lock").ttl(10)).unwrap();
@@ -75,28 +69,40 @@ fn unchanged_lock_stays_held_and_no_lease_expires_while_closed() {
     stalled.take(Step::Abandon(true));
     wait_for("the expiry", || within(client.get("leased")).unwrap().count == 0);
 
-    restore(&site, &backup);
+    restore(&site, &format!("{backup} --short-leases keep"));
     within(client.lease_keep_alive_once(lock.lease_id())).unwrap();
     assert!(within(client.txn().when(lock.is_owner())).unwrap().succeeded);
     within(lock.unlock()).unwrap();
 }
 
 #[test]
-fn waiting_lock_and_election_calls_end_when_the_cluster_is_cleared() {
+fn ended_lock_is_not_renewed_and_blocks_others_until_it_expires() {
+    let site = Site::new(3, &[]).start();
+    let client = site.client(1);
+    fill(&site, 0, "saved");
+    let backup = save(&site);
+    let lease = within(client.lease_grant(6)).unwrap().id;
+    within(client.put(format!("name/{lease:x}"), "").lease(lease)).unwrap();
+    restore(&site, &backup);
+    assert_eq!(within(client.get("name/").prefix()).unwrap().count, 1);
+    // A client that ignores the refusal must not keep its lock for ever.
+    wait_for("the expiry", || {
+        let refused = within(client.lease_keep_alive_once(lease)).unwrap_err();
+        assert_eq!(refused.row(), Some(&ServerError::LeaseNotFound));
+        within(client.get("name/").prefix()).unwrap().count == 0
+    });
+}
+
+#[test]
+fn watch_ends_only_when_a_list_works() {
     let site = Site::new(1, &[]).start();
-    let client = site.client(0);
-    let _held = within(client.lock("name").ttl(60)).unwrap();
-    let waiters = ["/v3/lock/lock", "/v3/election/campaign"].map(|path| {
-        let url = site.cluster.client_url(0).to_owned();
-        runtime().spawn_blocking(move || ask(&url, "POST", path, "", r#"{"name":"bmFtZQ=="}"#, 1).lines.concat())
-    });
-    wait_for("the waiters", || {
-        within(client.get("name/").prefix()).unwrap().count == 3
-    });
-    Stalled::close(&site).clear();
-    for waiter in waiters {
-        assert_contains(&within(waiter).unwrap(), NO_LEADER);
-    }
+    fill(&site, 0, "saved");
+    let backup = save(&site);
+    fill(&site, 0, "lost");
+    let mut watcher = within(site.client(0).watch("key").open()).unwrap();
+    let _command = restore_slowly(&site, &backup, 3);
+    assert!(matches!(within(watcher.next()), Some(Err(Error::Compacted { .. }))));
+    assert_eq!(site.cluster.rpc(0).get(b"key").unwrap().kvs[0].value, "saved");
 }
 
 /// Starts a `Lock` call with the credentials `token`, and waits until it is second in the queue.
@@ -128,8 +134,8 @@ fn lock_call_that_a_restore_has_ended_leaves_the_queue() {
     let site = Site::new(1, &[]).start();
     let _held = within(site.client(0).lock("name").ttl(600)).unwrap();
     let waiter = spawn_waiter(&site, None);
-    restore(&site, &save(&site));
-    assert_eq!(within(waiter).unwrap().message(), NO_LEADER);
+    restore(&site, &format!("{} --lock-wait 1s", save(&site)));
+    within(waiter).unwrap();
     await_queue(&site, 1);
 }
 

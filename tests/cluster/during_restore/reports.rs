@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use testkit::{ctl::refusal, http::ask, proxy::Proxy, site::PASSWORD};
+use testkit::{ctl::refusal, http::ask, proxy::Proxy};
 
 use super::*;
 

@@ -78,7 +78,7 @@ pub fn row(rpc: Rpc) -> Row {
         Rpc::Defragment | Rpc::Hash | Rpc::HashKV | Rpc::Snapshot | Rpc::Downgrade | Rpc::Follow => admin(json!({})),
         Rpc::AuthEnable | Rpc::UserList | Rpc::RoleList | Rpc::Recover => admin(json!({})),
         Rpc::MoveStatus | Rpc::MoveChanges => admin(json!({"prefixes": [key("a/")]})),
-        Rpc::ListMoved => user(json!({})),
+        Rpc::ListMoved | Rpc::ListRestores => user(json!({})),
         Rpc::MoveStep => admin(json!({"confirm": {"prefixes": [value(100_000)]}})),
         Rpc::RaiseRevision => admin(json!({"amount": 1, "abandons": {"prefixes": [value(100_000)]}})),
         Rpc::RestoreStatus => admin(json!({"lists_leases": true})),

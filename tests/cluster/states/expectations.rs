@@ -4,8 +4,6 @@ use proto::Error;
 
 /// Stands for the error of a client whose connection the member has closed.
 pub const CONNECTION_FAILED: &str = "the connection failed";
-/// Stands for the response that cancels a watch as compacted.
-pub const WATCH_COMPACTED: &str = "the watch is compacted";
 const NO_LOGIN: &str = "login is temporarily unavailable";
 
 /// The state of the member that receives the requests, or of its cluster.
@@ -135,7 +133,7 @@ impl State {
             Self::Learner => vec![text(&Error::NotSupportedForLearner)],
             Self::CatchingUp => vec![text(&Error::Timeout), NO_LOGIN],
             Self::CutOff | Self::NoQuorum => vec![text(&Error::NoLeader), NO_LOGIN],
-            Self::Restoring => vec![text(&Error::NoLeader), WATCH_COMPACTED],
+            Self::Restoring => vec![text(&Error::NoLeader)],
             Self::Paused => vec![CONNECTION_FAILED],
             Self::NoSpace => vec![text(&Error::NoSpace)],
             Self::Corrupt | Self::ClosedByMove => vec![text(&Error::Corrupt)],

@@ -3,7 +3,7 @@
 use api::rpc::{Rpc, json::to_protobuf};
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use prost::Message;
-use proto::etcdserverpb::{LeaseKeepAliveResponse, LeaseStatus, WatchResponse};
+use proto::etcdserverpb::{LeaseKeepAliveResponse, LeaseStatus};
 use serde_json::{Value, json};
 use testkit::{raw::RawCodec, rpc::block_on};
 use tokio::{sync::mpsc, time::timeout};
@@ -12,7 +12,7 @@ use tonic::{Request, client::Grpc, transport::Endpoint};
 
 use super::{
     cell::{Action, Ending, HUNG_AFTER, Outcome, Row},
-    expectations::{CONNECTION_FAILED, Class::*, State, WATCH_COMPACTED},
+    expectations::{CONNECTION_FAILED, Class::*, State},
     scene::Scene,
     seed::{KEY, LEASE, LONG_TTL, MOVED_KEY, MOVED_VALUE, NEW_LEASE, NEW_VALUE, OLD_VALUE, RPC_LEASE},
 };
@@ -148,7 +148,7 @@ fn first_row(rpc: Rpc, state: State) -> Row {
         Rpc::Follow => row(Compact, none).fails_with("does not follow another"),
         Rpc::MoveStatus => row(Settings, none),
         Rpc::ListMoved if state == State::MovedPrefix => row(ClientStatus, none).shows("app/moved/"),
-        Rpc::ListMoved => row(ClientStatus, none),
+        Rpc::ListMoved | Rpc::ListRestores => row(ClientStatus, none),
         Rpc::MoveChanges => row(History, json!({"prefixes": [key], "from_revision": "$NEW_REVISION"})).shows(NEW_VALUE),
         Rpc::MoveStep => row(Move, json!({"confirm": {"prefixes": [bytes("unknown/")]}})).fails_with("has not begun"),
         Rpc::RaiseRevision => row(NewChange, json!({"clears_alarm": 1})).fails_with("by this amount"),
@@ -196,9 +196,6 @@ pub fn send(scene: &Scene, row: &Row, rpc: Rpc, request: &str) -> Outcome {
         let mut responses = grpc.streaming(request, path, RawCodec).await?.into_inner();
         while let Some(response) = responses.message().await? {
             text += &response.escape_ascii().to_string();
-            if rpc == Rpc::Watch && WatchResponse::decode(&response[..]).unwrap().compact_revision > 0 {
-                text += WATCH_COMPACTED;
-            }
             if row.is_endless && row.is_shown_by(&text) {
                 break;
             }

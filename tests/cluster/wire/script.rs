@@ -271,6 +271,7 @@ fn dipper_only() -> Vec<Step> {
             json!({"prefixes": [key("few/")], "from_revision": 2}),
         ),
         ok(Rpc::ListMoved, "ok", json!({})),
+        ok(Rpc::ListRestores, "ok", json!({})),
         error(Rpc::MoveStep, "without a step", json!({})),
         error(Rpc::RaiseRevision, "without an amount", json!({})),
         ok(Rpc::RestoreStatus, "ok", json!({"lists_leases": true})),

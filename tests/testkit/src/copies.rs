@@ -15,7 +15,7 @@ use tonic::transport::Endpoint;
 
 use crate::{
     rpc::{block_on, within},
-    state::dump,
+    state::{dump, without_mod_revision},
 };
 
 /// The `history_from` at which [`dump`] reads no history, which most copies leave out.
@@ -60,12 +60,14 @@ impl State {
         self
     }
 
-    /// Returns the state as a restore into a running cluster must copy it: without its revision and its auth revision,
-    /// and with the TTL and keys of each lease in place of its ID.
+    /// Returns the state as a restore into a running cluster must copy it: without its revision, its auth revision and
+    /// the revisions of the keys' last changes. A lease has its TTL and keys in place of its ID, and is left out if it has
+    /// no keys.
     #[must_use]
     pub fn without_numbering(mut self) -> Self {
         let is_lease = |line: &String| line.starts_with("lease ");
         let mut leases: Vec<String> = self.lines.extract_if(.., |line| is_lease(line)).collect();
+        leases.retain(|line| !line.ends_with("keys []"));
         for line in &mut leases {
             line.drain(..line.find(':').unwrap());
         }
@@ -77,6 +79,7 @@ impl State {
                 && let Some(at) = line.rfind(" lease ")
             {
                 line.truncate(at);
+                *line = without_mod_revision(line);
             }
         }
         self.lines.extend(leases);

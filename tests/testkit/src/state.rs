@@ -201,6 +201,14 @@ impl Dump {
     }
 }
 
+/// Returns a line of [`dump`] without the revision of its key's last change, if it has one.
+pub fn without_mod_revision(line: &str) -> String {
+    match (line.rfind(" mod "), line.rfind(" version ")) {
+        (Some(from), Some(to)) if from < to => [&line[..from], &line[to..]].concat(),
+        _ => line.to_owned(),
+    }
+}
+
 fn describe(kv: &KeyValue) -> String {
     let (key, value) = (kv.key.escape_ascii(), kv.value.escape_ascii());
     let (create, modified, version, lease) = (kv.create_revision, kv.mod_revision, kv.version, kv.lease);

@@ -4,6 +4,7 @@ use std::{path::PathBuf, time::Duration};
 
 use archive::{Scope, Verification};
 use clap::Args;
+use dipper_client::restore::RestoreRecord;
 
 use crate::{
     args::{global::Global, parse::duration},
@@ -45,7 +46,17 @@ impl List {
                     "Warning: timeline {id:016x}: {damage}. Run `dipperctl snapshot verify`"
                 ));
             }
+            let mut restores = runtime.block_on(timeline.restores())?;
+            for record in restores.iter().filter(|_| output.format != Format::Json) {
+                print_note(&format!(
+                    "Timeline {:016x}: {}",
+                    timeline.id(),
+                    doctor::describe_restore(record)
+                ));
+            }
             for span in runtime.block_on(timeline.spans())? {
+                let earlier = restores.extract_if(.., |record| record.revision <= span.from_revision);
+                let earlier: Vec<String> = earlier.map(|record| restore_to_json(&record)).collect();
                 let (from, to) = (timestamp::format(span.from_ms), timestamp::format(span.to_ms));
                 let encrypted = encryption(span.encrypted_snapshots, span.snapshots);
                 let id = format!("{:016x}", timeline.id());
@@ -59,6 +70,7 @@ impl List {
                         .raw("snapshots", span.snapshots)
                         .raw("encrypted", json::string(encrypted))
                         .raw("peer_urls", json::array(&peer_urls))
+                        .raw("after_restores", json::array(&earlier))
                         .end(),
                 );
                 let revisions = format!("{} to {}", span.from_revision, span.to_revision);
@@ -81,6 +93,15 @@ impl List {
             &json::array(&objects),
         )
     }
+}
+
+fn restore_to_json(record: &RestoreRecord) -> String {
+    json::Object::new()
+        .raw("time", json::string(&timestamp::format(record.time_ms)))
+        .raw("replaced_revision", record.replaced_revision)
+        .raw("revision", record.revision)
+        .raw("backup_revision", record.backup.unwrap_or_default().revision)
+        .end()
 }
 
 #[derive(Debug, Args)]

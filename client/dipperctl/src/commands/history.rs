@@ -105,6 +105,7 @@ impl History {
         if gaps.is_empty() {
             return Ok(());
         }
+        search.print_restores().await;
         let gaps = gaps.join("; ");
         let Some(since) = since else {
             print_note(&format!("Warning: the history is incomplete: {gaps}"));
@@ -247,6 +248,21 @@ impl Search {
             print_note(&format!("{}. {advice}", self.describe_empty("the key")));
         }
         Ok(gaps)
+    }
+
+    /// Names the cluster's restores since `since`, which have changed keys without a history.
+    async fn print_restores(&self) {
+        if matches!(self.retention, Retention::ArchiveOnly) {
+            return;
+        }
+        // The history is reported as incomplete in any case, and release 0.7 keeps no records.
+        let restores = self.client.restores().await.unwrap_or_default();
+        for record in restores
+            .iter()
+            .filter(|record| self.since.is_none_or(|since| since <= record.time_ms))
+        {
+            print_note(&display::escape(&doctor::describe_restore(record)));
+        }
     }
 
     /// Returns the key's changes in the cluster, newest first, until they pass `limit` or `since`.

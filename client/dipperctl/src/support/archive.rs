@@ -61,14 +61,6 @@ impl Location {
         Ok(self.identities.get_or_init(|| loaded).clone())
     }
 
-    /// Returns this archive without a choice of timeline.
-    pub fn without_cluster(&self) -> Self {
-        Self {
-            cluster: None,
-            ..self.clone()
-        }
-    }
-
     /// Selects the timeline that holds the time of `until`, if only one with data does and `--cluster` is not given. Fails
     /// if none of several does.
     pub async fn or_holding(mut self, until: Until) -> Result<Self, Failure> {
@@ -173,7 +165,7 @@ pub struct Scratch {
     pub store: Store<RocksEngine>,
     /// The position of the state's last change in its archive. It is 0 for a snapshot file.
     pub place: Place,
-    _directory: ScratchDirectory,
+    directory: ScratchDirectory,
 }
 
 impl Scratch {
@@ -187,7 +179,7 @@ impl Scratch {
         Ok(Self {
             store: Store::open(engine, StoreOptions::default()),
             place: Place::default(),
-            _directory: directory,
+            directory,
         })
     }
 
@@ -198,12 +190,17 @@ impl Scratch {
         Ok(Self {
             store: Store::open(engine, StoreOptions::default()),
             place: Place::default(),
-            _directory: directory,
+            directory,
         })
     }
 
     pub fn view(&self) -> Arc<View<RocksEngine>> {
         self.store.view()
+    }
+
+    /// Returns the store, and the directory that must outlive it.
+    pub fn into_parts(self) -> (Store<RocksEngine>, ScratchDirectory) {
+        (self.store, self.directory)
     }
 }
 
@@ -372,7 +369,7 @@ impl Reader {
         Ok(Scratch {
             store,
             place,
-            _directory: directory,
+            directory,
         })
     }
 

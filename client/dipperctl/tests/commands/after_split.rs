@@ -233,7 +233,7 @@ async fn archive_shows_the_past_of_a_prefix_that_has_left_or_returned() {
 }
 
 #[tokio::test]
-async fn plan_of_a_restore_counts_a_prefix_that_has_returned() {
+async fn plan_of_a_restore_names_a_prefix_that_has_returned() {
     let source = cluster_with(&KEYS, &[]).await;
     let destination = split(&source);
     move_pods(&source, &destination, "--remove-copy");
@@ -243,10 +243,11 @@ async fn plan_of_a_restore_counts_a_prefix_that_has_returned() {
     let plan = output(
         &source,
         &format!(
-            "restore {file} --dry-run --skip-check=moved --undo-dir {}",
+            "restore {file} --dry-run --undo-dir {}",
             source.cluster.directory().display()
         ),
         "",
     );
-    assert_contains(&plan, "deletes 2 keys: r/pods/a, r/pods/b");
+    assert_contains(&plan, "deletes 0 keys");
+    assert_contains(&plan, "This cluster serves them now, and leaves them as they are");
 }

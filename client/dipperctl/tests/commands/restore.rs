@@ -41,6 +41,13 @@ impl Site {
         Self::of(cluster)
     }
 
+    /// Starts one member that stays at the last release's cluster version, which allows no staging.
+    pub fn held() -> Self {
+        let mut cluster = Cluster::prepare_dipper(1, &["--hold-cluster-version"]);
+        cluster.restart_ready(0);
+        Self::of(cluster)
+    }
+
     fn of(cluster: Cluster) -> Self {
         let client = Client::builder().endpoints(cluster.client_urls()).lazy().unwrap();
         fs::create_dir(cluster.directory().join("undo")).unwrap();
@@ -115,22 +122,25 @@ async fn snapshot_replaces_the_keys_and_the_printed_command_goes_back() {
     let site = Site::start(3, &[]);
     add_lease_and_user(site.cluster.client_url(0), "user");
     site.write(1, 300).await;
-    let kept = site.client.lease_grant(500).await.unwrap().id;
+    let kept = site.client.lease_grant(200).await.unwrap().id;
     site.client.put("kept", "v").lease(kept).await.unwrap();
     let saved = site.state(0);
     let backup = site.save("backup.db");
     site.write(2, 300).await;
-    let lock = site.client.lease_grant(500).await.unwrap().id;
-    site.client.put("lock", "v").lease(lock).await.unwrap();
     let replaced = site.state(0);
     let members = site.client.member_list().await.unwrap();
     let mut watcher = site.client.watch("").prefix().open().await.unwrap();
 
     let output = site.restore(dipperctl, &[&backup]);
-    assert!(output.contains("deletes 157 keys, such as key/"), "{output}");
+    assert!(output.contains("deletes 156 keys, such as key/"), "{output}");
+    let changes = ["deletes ", "reverts ", "recreates "].map(|verb| {
+        let (_, rest) = output.split_once(verb).unwrap();
+        rest.split(' ').next().unwrap().parse::<i64>().unwrap()
+    });
+    let step = changes.iter().sum::<i64>() + 2;
     for member in 0..3 {
         let state = site.state(member);
-        assert_eq!(state.revision, replaced.revision + STEP);
+        assert_eq!(state.revision, replaced.revision + step);
         state
             .without_numbering()
             .assert_copies(&saved.clone().without_numbering());
@@ -139,18 +149,47 @@ async fn snapshot_replaces_the_keys_and_the_printed_command_goes_back() {
     assert_eq!(after.members, members.members);
     assert_eq!(after.header.unwrap().cluster_id, members.header.unwrap().cluster_id);
     assert!(matches!(watcher.next().await, Some(Err(Error::Compacted { .. }))));
-    assert_eq!(site.client.lease_keep_alive_once(kept).await.unwrap().ttl, 500);
-    let renewal = site.client.lease_keep_alive_once(lock).await;
-    assert!(!renewal.as_ref().is_ok_and(|renewed| renewed.ttl > 0), "{renewal:?}");
+    assert_eq!(site.client.lease_keep_alive_once(kept).await.unwrap().ttl, 200);
 
     go_back(&site, &output);
     let state = site.state(1);
-    assert_eq!(state.revision, replaced.revision + 2 * STEP);
+    assert_eq!(state.revision, replaced.revision + 2 * step);
     state.without_numbering().assert_copies(&replaced.without_numbering());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn archive_restores_a_revision_and_holds_the_way_back() {
+async fn way_back_has_the_writes_and_users_that_arrive_while_the_restore_is_staged() {
+    let site = Site::start(1, &[]);
+    site.write(1, 300).await;
+    let saved = site.state(0).without_numbering();
+    let backup = site.save("backup.db");
+    // The delay makes room for many writes between the snapshot and the close.
+    let (mut child, mut lines, _proxy) = start_restore(&site, &backup, Duration::from_millis(100));
+    assert!(lines.any(|line| line.starts_with("Saving")));
+    add_lease_and_user(site.cluster.client_url(0), "late");
+    let (url, mut acknowledged) = (site.cluster.client_url(0).to_owned(), 0);
+    let written = tokio::task::spawn_blocking(move || {
+        let rpc = testkit::rpc::Rpc::connect(&url);
+        while rpc.put(format!("key/{acknowledged}").as_bytes(), b"late").is_ok() {
+            acknowledged += 1;
+        }
+        acknowledged
+    });
+    let acknowledged = written.await.unwrap();
+    let output = lines.collect::<Vec<_>>().join("\n");
+    assert!(child.0.wait().unwrap().success() && acknowledged > 0, "{output}");
+    site.call(dipperctl, &["user", "delete", "late"]);
+    site.call(dipperctl, &["role", "delete", "late"]);
+    site.state(0).without_numbering().assert_copies(&saved);
+
+    go_back(&site, &output.replace("--log-index", "--users=backup --log-index"));
+    let kvs = site.client.get("key/").prefix().await.unwrap().kvs;
+    assert_eq!(kvs.iter().filter(|kv| kv.value == "late").count(), acknowledged);
+    assert_eq!(site.client.user_list().await.unwrap().users, ["late"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn archive_restores_a_revision() {
     let directory = tempfile::tempdir().unwrap();
     let archive = directory.path().display().to_string();
     let site = Site::start(1, &[&format!("--backup-to={archive}")]);
@@ -162,11 +201,7 @@ async fn archive_restores_a_revision_and_holds_the_way_back() {
     // The archive does not have these writes yet.
     let replaced = site.state(0);
     let revision = earlier.revision.to_string();
-    let output = site.call(
-        dipperctl,
-        &["restore", "--yes", "--from", &archive, "--revision", &revision],
-    );
-    assert!(!output.contains("Saving"), "{output}");
+    let output = site.restore(dipperctl, &["--from", &archive, "--revision", &revision]);
     site.state(0)
         .without_numbering()
         .assert_copies(&earlier.without_numbering());
@@ -267,7 +302,7 @@ async fn bad_input_changes_nothing() {
         (&[&truncated[..]][..], "truncated"),
         (&[&flipped], "sha256"),
         (&[&missing], "No such file"),
-        (&[&too_large], "--quota-backend-bytes"),
+        (&[&too_large, "--allow-other-cluster"], "--quota-backend-bytes"),
         (&[&backup, "--undo-dir", &missing], "--undo-dir"),
         (&[&backup, "--at", "10m ago"], "--at"),
         (&["--from", &undo], "no archive found"),
@@ -310,32 +345,63 @@ async fn cluster_reopens_without_heartbeats_and_its_leases_expire_again() {
     .await;
 }
 
-/// Starts a restore, and returns once it has cleared the cluster. Its standard error is closed then.
+/// Starts a restore through a link with `delay`. Also returns the lines of its standard error.
+fn start_restore(
+    site: &Site,
+    backup: &str,
+    delay: Duration,
+) -> (KillOnDrop, impl Iterator<Item = String> + use<>, Proxy) {
+    let proxy = Proxy::start(site.cluster.address(0), delay);
+    let mut command = Command::new(DIPPERCTL);
+    command.args(["--endpoints", &proxy.url(), "restore", "--yes", backup]);
+    command.args(["--undo-dir", &site.path("undo")]);
+    // A killed command leaves its scratch data behind.
+    command.env("TMPDIR", site.cluster.directory());
+    let mut child = KillOnDrop(command.stderr(Stdio::piped()).spawn().unwrap());
+    let lines = BufReader::new(child.0.stderr.take().unwrap()).lines();
+    (child, lines.map(Result::unwrap), proxy)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn signal_before_the_commit_changes_nothing() {
+    let site = Site::start(1, &[]);
+    site.write(1, 100).await;
+    let backup = site.save("backup.db");
+    site.write(2, 100).await;
+    let before = site.state(0);
+    for (signal, line) in [
+        (Signal::HUP, "Saving"),
+        (Signal::INT, "Closed"),
+        (Signal::KILL, "Closed"),
+    ] {
+        let (mut child, mut lines, _proxy) = start_restore(&site, &backup, Duration::from_millis(250));
+        assert!(lines.any(|printed| printed.starts_with(line)));
+        kill_process(Pid::from_child(&child.0), signal).unwrap();
+        assert!(!child.0.wait().unwrap().success());
+        // This waits until the cluster is open.
+        site.client.delete("missing").await.unwrap();
+        site.state(0).assert_copies(&before);
+        let left = entry_names(Path::new(&site.path("undo")));
+        assert_eq!(left.len(), usize::from(signal == Signal::KILL), "{left:?}");
+    }
+    let part = entry_names(Path::new(&site.path("undo"))).remove(0);
+    let refused = site.restore(refusal, &[&site.path(&format!("undo/{}", part.display()))]);
+    assert!(refused.contains("way back is incomplete"), "{refused}");
+}
+
+/// Starts a restore of a held cluster, and returns once it has cleared that. Its standard error is closed then.
 async fn restore_until_cleared(site: &Site, backup: &str) -> (KillOnDrop, Proxy) {
     // The delay lets a signal arrive between the clear and the open.
-    let proxy = Proxy::start(site.cluster.address(0), Duration::from_millis(250));
-    let undo = site.path("undo");
-    let mut command = Command::new(DIPPERCTL);
-    command.args([
-        "--endpoints",
-        &proxy.url(),
-        "restore",
-        "--yes",
-        "--undo-dir",
-        &undo,
-        backup,
-    ]);
-    let mut child = KillOnDrop(command.stderr(Stdio::piped()).spawn().unwrap());
-    let mut lines = BufReader::new(child.0.stderr.take().unwrap()).lines();
-    assert!(lines.any(|line| line.unwrap().starts_with("To go back")));
+    let (child, mut lines, proxy) = start_restore(site, backup, Duration::from_millis(250));
+    assert!(lines.any(|line| line.starts_with("To go back")));
     let revision = async || site.client.status().await.unwrap().header.unwrap().revision;
     wait_for_async("the clear", async || revision().await > STEP).await;
     (child, proxy)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hangup_after_the_clear_does_not_stop_the_restore() {
-    let site = Site::start(1, &[]);
+async fn hangup_after_the_clear_of_a_held_cluster_does_not_stop_the_restore() {
+    let site = Site::held();
     site.write(1, 100).await;
     let saved = site.state(0).without_numbering();
     let backup = site.save("backup.db");
@@ -348,7 +414,7 @@ async fn hangup_after_the_clear_does_not_stop_the_restore() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn command_that_is_killed_after_the_clear_is_finished_by_the_same_command() {
-    let site = Site::start(1, &[]);
+    let site = Site::held();
     site.write(1, 100).await;
     let saved = site.state(0);
     let backup = site.save("backup.db");

@@ -1,16 +1,12 @@
 //! The checks of `dipperctl restore` before it deletes a key: the backup's cluster, the changes, and the way back.
 
-use std::{fs, path::Path, process::Command, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
-use testkit::{
-    copies::add_lease_and_user,
-    files::{entry_names, files_below},
-    process::all_text,
-};
+use testkit::{copies::add_lease_and_user, files::files_below};
 
 use super::{
     archive::await_revision,
-    members::{DIPPERCTL, dipperctl, refusal, wait_for_async},
+    members::{dipperctl, refusal, wait_for_async},
     restore::{Site, go_back},
 };
 
@@ -126,34 +122,44 @@ async fn backup_from_the_time_of_a_split_deletes_no_prefix() {
     transfer(&main, &pods, "--yes");
     transfer(&main, &pods, "--remove-copy");
     let (backup, before) = (main.save("main.db"), pods.state(0));
-    let output = pods.restore(refusal, &[&backup, "--allow-other-cluster"]);
-    assert!(output.contains("would refuse those keys for good"), "{output}");
+    assert!(pods.restore(refusal, &[&backup]).contains("--allow-other-cluster"));
     pods.state(0).assert_copies(&before);
+    let output = pods.restore(dipperctl, &[&backup, "--allow-other-cluster"]);
+    assert!(output.contains("leaves them as they are"), "{output}");
+    pods.client.delete("other/a").await.unwrap();
+    pods.state(0)
+        .without_numbering()
+        .assert_copies(&before.without_numbering());
 
     transfer(&pods, &main, "--yes");
-    let before = main.state(0);
-    let output = main.restore(refusal, &[&backup]);
-    assert!(output.contains("--skip-check moved"), "{output}");
-    main.state(0).assert_copies(&before);
-    main.restore(dipperctl, &[&backup, "--skip-check=moved"]);
-    assert_eq!(main.client.get("").prefix().await.unwrap().count, 1);
+    let before = main.state(0).without_numbering();
+    let output = main.restore(dipperctl, &[&backup]);
+    assert!(output.contains("leaves them as they are"), "{output}");
+    main.state(0).without_numbering().assert_copies(&before);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn value_that_cannot_arrive_is_found_before_the_clear() {
+async fn value_above_the_request_limit_is_staged_and_a_held_cluster_refuses_it_before_the_clear() {
     let source = Site::start(1, &["--max-request-bytes=67108864"]);
     source.client.put("large", vec![1; 33 << 20]).await.unwrap();
+    let arguments = [&source.save("large.db"), "--allow-other-cluster"];
+    let held = Site::held();
+    held.write(1, 10).await;
+    let before = held.state(0);
+    let output = held.restore(refusal, &arguments);
+    assert!(output.contains("do not reach the cluster"), "{output}");
+    held.state(0).assert_copies(&before);
+    held.client.put("open", "v").await.unwrap();
+
     let site = Site::start(1, &[]);
     site.write(1, 10).await;
-    let before = site.state(0);
-    let output = site.restore(refusal, &[&source.save("large.db"), "--allow-other-cluster"]);
-    assert!(output.contains("do not reach the cluster"), "{output}");
-    site.state(0).assert_copies(&before);
-    site.client.put("open", "v").await.unwrap();
+    site.restore(dipperctl, &arguments);
+    let kvs = site.client.get("").prefix().await.unwrap().kvs;
+    assert!(kvs.len() == 1 && kvs[0].value == vec![1; 33 << 20]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damaged_archive_is_no_way_back() {
+async fn way_back_does_not_depend_on_the_archive() {
     let directory = tempfile::tempdir().unwrap();
     let (site, archive) = archiving(directory.path(), &[]);
     let put = async |key: &'static str| {
@@ -173,13 +179,7 @@ async fn damaged_archive_is_no_way_back() {
             fs::write(&file, bytes).unwrap();
         }
     }
-    let mut command = Command::new(DIPPERCTL);
-    command.args(["--endpoints", &site.cluster.endpoints(), "restore", "--yes"]);
-    command
-        .args(["--from", &archive, "--revision=2"])
-        .current_dir(site.path("undo"));
-    let output = all_text(&command.output().unwrap());
-    assert!(output.contains("The archive cannot undo this restore"), "{output}");
+    let output = site.restore(dipperctl, &["--from", &archive, "--revision=2"]);
     go_back(&site, &output);
     site.state(0)
         .without_numbering()
@@ -198,11 +198,13 @@ async fn way_back_is_encrypted_like_the_backups() {
     site.client.put("password", "confidential").await.unwrap();
     let before = site.state(0);
     let output = site.restore(dipperctl, &[&backup]);
-    let [saved] = &entry_names(Path::new(&site.path("undo")))[..] else {
-        panic!("{output}");
-    };
-    let bytes = fs::read(Path::new(&site.path("undo")).join(saved)).unwrap();
-    assert!(!bytes.windows(12).any(|text| text == b"confidential"));
+    let undo = site.path("undo");
+    let files = files_below(Path::new(&undo));
+    assert!(!files.is_empty());
+    for file in files {
+        let bytes = fs::read(Path::new(&undo).join(file)).unwrap();
+        assert!(!bytes.windows(12).any(|text| text == b"confidential"));
+    }
     go_back(&site, &output.replace("KEYFILE", &key));
     site.state(0)
         .without_numbering()

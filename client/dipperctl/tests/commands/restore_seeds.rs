@@ -22,10 +22,10 @@ use tokio::time::sleep;
 use super::{
     members::{DIPPERCTL, dipperctl, wait_for_async},
     move_seeds::{Dice, crash_members, seeds},
-    restore::{Site, printed_command},
+    restore::Site,
 };
 
-/// Number of keys, enough for several steps of the clear and the load.
+/// Number of keys, enough for several chunks.
 const KEYS: usize = 12_000;
 /// Number of attempts that get a fault. Later ones run undisturbed.
 const FAULTS: usize = 3;
@@ -54,7 +54,7 @@ async fn run_seed(seed: u64) {
     let counts = [count(&site.client).await.unwrap().1, saved_count];
     let stop = Arc::new(AtomicBool::new(false));
     let writer = tokio::spawn(write(site.client.clone(), Arc::clone(&stop)));
-    let reader = tokio::spawn(read(site.client.clone(), counts, Arc::clone(&stop)));
+    let reader = tokio::spawn(read(site.client.clone(), Arc::clone(&stop)));
     // In half of the seeds, a member misses the whole restore.
     let absent = (dice.below(2) == 0).then(|| dice.below(3) as usize);
     absent.inspect(|member| site.cluster.kill(*member));
@@ -65,15 +65,9 @@ async fn run_seed(seed: u64) {
         .map(|to| Proxy::start(to, DELAY))
         .collect();
     let endpoints = proxies.iter().map(Proxy::url).collect::<Vec<_>>().join(",");
-    let mut way_back = None;
     for attempt in 0.. {
         let fault = (attempt < FAULTS).then(|| dice.below(3));
         let (has_succeeded, output) = restore(&mut site, &endpoints, &backup, fault, absent, &mut dice).await;
-        // A kill may come after the open. The first command that got as far as the clear has the earlier state.
-        let is_cleared = site.client.status().await.unwrap().header.unwrap().revision > 1_000_000_000;
-        if is_cleared && way_back.is_none() {
-            way_back = Some(output.clone());
-        }
         assert!(
             has_succeeded || fault == Some(0),
             "only its own kill stops the command: {output}"
@@ -84,30 +78,28 @@ async fn run_seed(seed: u64) {
     }
     stop.store(true, Relaxed);
     let (acknowledged, reads) = (writer.await.unwrap(), reader.await.unwrap());
-    assert!(reads > 0 && !acknowledged.is_empty());
+    assert!(!reads.is_empty() && !acknowledged.is_empty());
     absent.inspect(|member| site.cluster.restart_ready(*member));
     site.client.delete("written/").prefix().await.unwrap();
     for member in 0..3 {
         site.state(member).without_numbering().assert_copies(&saved);
     }
 
-    let (way_back, undo) = (way_back.unwrap(), site.path("undo"));
-    dipperctl(
-        &[
-            &printed_command(&way_back, "To go back")[..],
-            &["--yes", "--undo-dir", &undo],
-        ]
-        .concat(),
-    );
+    let first = site.client.restores().await.unwrap().remove(0);
+    for (revision, count) in reads {
+        assert!(revision <= first.replaced_revision || revision >= first.revision);
+        assert_eq!(count, counts[usize::from(revision >= first.revision)], "at {revision}");
+    }
+    site.restore(dipperctl, &Vec::from_iter(first.way_back.split(' ')));
     assert_eq!(count(&site.client).await.unwrap().1, counts[0]);
     let found = site.client.get("written/").prefix().await.unwrap().kvs;
-    let found: BTreeMap<_, _> = found.into_iter().map(|kv| (kv.key, kv.mod_revision)).collect();
-    for (key, revision) in acknowledged.iter().filter(|(_, revision)| *revision < 1_000_000_000) {
+    let found: BTreeMap<_, _> = found.into_iter().map(|kv| (kv.key, kv.create_revision)).collect();
+    for (key, revision) in acknowledged.iter().filter(|(_, revision)| *revision < first.revision) {
         assert_eq!(found.get(key.as_bytes()), Some(revision), "{key}");
     }
 }
 
-/// Runs the command, and after the close kills it (`fault` 0), the leader (1) or all members (2). Returns whether it
+/// Runs the command, and once it stages kills it (`fault` 0), the leader (1) or all members (2). Returns whether it
 /// succeeded, and its output.
 async fn restore(
     site: &mut Site,
@@ -134,8 +126,8 @@ async fn restore(
     command.env("TMPDIR", site.cluster.directory());
     let mut child = KillOnDrop(command.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap());
     if let Some(fault) = fault {
-        let has_closed = async || output().contains("Closed the cluster") || child.0.try_wait().unwrap().is_some();
-        wait_for_async("the close", has_closed).await;
+        let has_begun = async || output().contains("Saving the present") || child.0.try_wait().unwrap().is_some();
+        wait_for_async("the staging", has_begun).await;
         sleep(Duration::from_millis(dice.below(RESTORE_MS))).await;
         let mut victims: Vec<usize> = match fault {
             0 => Vec::new(),
@@ -160,17 +152,15 @@ async fn count(client: &Client) -> Result<(i64, i64), Error> {
     Ok((range.header.unwrap().revision, range.count))
 }
 
-/// Reads until `stop` is set, and returns the number of reads. `counts` are those before and after a restore.
-async fn read(client: Client, counts: [i64; 2], stop: Arc<AtomicBool>) -> usize {
+/// Reads until `stop` is set, and returns the results of [`count`].
+async fn read(client: Client, stop: Arc<AtomicBool>) -> Vec<(i64, i64)> {
     let client = client.with_deadline(Duration::from_secs(2));
-    let (mut reads, mut highest) = (0, 0);
+    let mut reads: Vec<(i64, i64)> = Vec::new();
     while !stop.load(Relaxed) {
         match count(&client).await {
-            Ok((revision, count)) => {
-                assert!(revision >= highest, "revision {revision} after {highest}");
-                assert_eq!(count, counts[usize::from(revision > 1_000_000_000)], "at {revision}");
-                highest = revision;
-                reads += 1;
+            Ok(read) => {
+                assert!(reads.last().is_none_or(|last| last.0 <= read.0), "{read:?}");
+                reads.push(read);
             }
             Err(error) => assert_transient(&error),
         }

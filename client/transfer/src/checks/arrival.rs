@@ -64,6 +64,7 @@ pub async fn can_take(
         live_bytes: 0,
         disk_bytes: DISK_COPIES * bytes,
         leases: count_leases(source, destination, prefixes).await?,
+        ..Demand::default()
     };
     has_capacity(site, demand, skipped).await?;
     admits_users(source, destination, prefixes).await

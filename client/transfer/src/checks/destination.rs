@@ -30,6 +30,10 @@ pub struct Demand {
     /// The disk space that the step needs beyond what it frees.
     pub disk_bytes: u64,
     pub leases: u64,
+    /// Whether the step makes the store smaller, so that it may use the disk space that is kept for deletes.
+    pub is_shrinking: bool,
+    /// Whether the cluster has held these keys before, so that it may take them even beyond its quota.
+    pub may_exceed_quota: bool,
 }
 
 impl Demand {
@@ -40,6 +44,7 @@ impl Demand {
             // Compactions of the storage need some more.
             disk_bytes: (live_bytes / 4 * 5).saturating_sub(status.live_bytes),
             leases,
+            ..Self::default()
         }
     }
 }
@@ -89,11 +94,17 @@ pub async fn has_capacity(site: &impl Site, demand: Demand, skipped: &Skipped) -
             continue;
         };
         if quota > 0 && demand.live_bytes >= quota {
-            return Err(Failure::refused(format!(
-                "the keys take {}, but the quota of {name} is {}. Raise --quota-backend-bytes on all members",
+            let text = format!(
+                "the keys take {}, but the quota of {name} is {}",
                 bytes(demand.live_bytes),
                 bytes(quota)
-            )));
+            );
+            if !demand.may_exceed_quota {
+                return Err(Failure::refused(text).advise("Raise --quota-backend-bytes on all members"));
+            }
+            report::note(&format!(
+                "Warning: {text}. It will refuse puts until you delete keys or raise that"
+            ));
         }
         if (1..=demand.leases).contains(&status.leases_max) && !skipped.0.contains(&Check::Leases) {
             return Err(Check::Leases.refusal(format!(
@@ -102,7 +113,12 @@ pub async fn has_capacity(site: &impl Site, demand: Demand, skipped: &Skipped) -
                 demand.leases, status.leases_max
             )));
         }
-        match status.disk_headroom_bytes {
+        let reserve = if demand.is_shrinking {
+            status.delete_room_bytes
+        } else {
+            0
+        };
+        match status.disk_headroom_bytes.map(|headroom| headroom.max(reserve)) {
             Some(available) if available < demand.disk_bytes => lacks.push(format!(
                 "{name} has room for {} of the {} needed",
                 bytes(available),

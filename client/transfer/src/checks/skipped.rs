@@ -11,8 +11,6 @@ pub enum Check {
     Archive,
     /// The destination's memory budget allows the leases.
     Leases,
-    /// A restore deletes no prefix that was in another cluster when the backup was made.
-    Moved,
     /// An etcd destination has the source's password hashes.
     Passwords,
     /// An etcd source before 3.6 is not near its quota.
@@ -22,20 +20,12 @@ pub enum Check {
 }
 
 impl Check {
-    pub const ALL: [Self; 6] = [
-        Self::Archive,
-        Self::Leases,
-        Self::Moved,
-        Self::Passwords,
-        Self::Quota,
-        Self::Space,
-    ];
+    pub const ALL: [Self; 5] = [Self::Archive, Self::Leases, Self::Passwords, Self::Quota, Self::Space];
 
     pub fn name(self) -> &'static str {
         match self {
             Self::Archive => "archive",
             Self::Leases => "leases",
-            Self::Moved => "moved",
             Self::Passwords => "passwords",
             Self::Quota => "quota",
             Self::Space => "space",

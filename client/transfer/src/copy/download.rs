@@ -1,6 +1,9 @@
 //! Downloads a snapshot of the source into scratch space.
 
-use std::io::{self, Write};
+use std::{
+    fs::File,
+    io::{self, Write},
+};
 
 use dipper_client::{Client, Error};
 use host::snapshots::{ScratchFile, SnapshotFile};
@@ -16,7 +19,14 @@ use crate::{
 /// A verified snapshot. Its file has no name, so it cannot outlive the process.
 pub struct Download {
     pub snapshot: SnapshotFile,
-    _file: ScratchFile,
+    file: ScratchFile,
+}
+
+impl Download {
+    /// Opens the whole file, with its checksum.
+    pub fn open(&self) -> io::Result<File> {
+        File::open(self.file.path())
+    }
 }
 
 /// Downloads a current snapshot, and starts over if its member fails. `action` labels the progress bar.
@@ -26,7 +36,7 @@ pub async fn download(source: &Client, action: &'static str) -> Result<Download,
     let verified = spawn_blocking(move || {
         let snapshot = SnapshotFile::find(&file.path())?;
         snapshot.verify(|_| {})?;
-        Ok(Download { snapshot, _file: file })
+        Ok(Download { snapshot, file })
     });
     verified.await.expect("reading a snapshot does not panic")
 }

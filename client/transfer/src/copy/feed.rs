@@ -164,6 +164,7 @@ pub fn revision(event: &Event) -> i64 {
 /// Returns a page of the changes to the keys with `prefixes`.
 pub async fn changes(client: &Client, prefixes: &Prefixes, from_revision: i64) -> Result<MoveChangesResponse, Error> {
     let request = MoveChangesRequest {
+        after: None,
         prefixes: prefixes.as_slice().to_vec(),
         from_revision,
     };

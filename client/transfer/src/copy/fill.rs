@@ -10,7 +10,7 @@ use std::{convert::Infallible, rc::Rc, sync::Arc};
 
 use dipper_client::{
     Client,
-    restore::{RestoreClose, RestoreStatusResponse, Standby},
+    restore::{RestoreClose, RestoreStatusResponse, Standby, Step},
 };
 use display::bytes;
 use host::resources::disks::free_bytes;
@@ -37,7 +37,7 @@ use crate::{
     frontend::{Backup, Operator, Site},
     report::{self, Progress},
     requests::{endpoints, linearizable_header, move_status, revision_of, status},
-    restore::{Filling, is_cleared, lease_digests},
+    restore::{Restoring, is_cleared, plan::close_after, running_leases},
     retry::retry,
 };
 
@@ -180,17 +180,17 @@ impl<'a, S: Site> Fill<'a, S> {
                 prefixes: self.prefixes.as_slice().to_vec(),
                 ..standby
             }),
-            ..RestoreClose::default()
+            ..close_after(&self.status)
         };
-        let mut filling = Filling::new(&self.destination, &self.status, close);
-        filling.close().await?;
+        let filling = Restoring::new(&self.destination);
+        let closed = filling.close(close).await?;
         let replace = async {
-            filling.clear(revision, "").await?;
-            let running = lease_digests(&self.destination).await?;
+            filling.clear(revision, "", closed.keys).await?;
+            let running = running_leases(&self.destination).await?;
             let loads = Loads::of_standby(Arc::clone(view), &running, self.prefixes);
             let mut open = filling.load(loads, keys).await?;
             open.place = Some(state.place);
-            filling.open(open).await
+            filling.last_step(Step::Open(open), false).await.map(drop)
         };
         let advice = "The destination may serve no requests until this command is repeated";
         replace.await.map_err(|failure| failure.advise(advice))

@@ -3,25 +3,27 @@
 //! Every step is idempotent, and is retried through the loss of a leader or of all members.
 
 use std::{
-    cell::Cell,
+    cell::{Cell, OnceCell},
+    convert::Infallible,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use dipper_client::{
     Client, Code, Error, ServerError,
-    follow::Custody,
     restore::{
-        LeaseDigest, Phase, RestoreClear, RestoreClose, RestoreLoad, RestoreOpen, RestoreStatusRequest,
-        RestoreStatusResponse, RestoreStep, RestoreStepResponse, RestoreUsers, Step,
+        Phase, RestoreClear, RestoreClose, RestoreLoad, RestoreOpen, RestorePrepare, RestoreStatusRequest,
+        RestoreStatusResponse, RestoreStep, RestoreStepResponse, Step,
     },
 };
 use futures_util::{StreamExt, TryStreamExt};
 use kv::{RocksEngine, backup::Loads};
-use proto::Reason;
+use prost::Message as _;
+use proto::{Reason, node::ChangedLease};
 use tokio::{sync::mpsc, task::spawn_blocking, time::sleep};
 use tokio_stream::wrappers::ReceiverStream;
 
+use super::plan::REOPENS_AFTER;
 use crate::{
     failure::{Cause, Failure},
     report::{self, Unit},
@@ -29,31 +31,28 @@ use crate::{
     retry::retry,
 };
 
-/// The time after the last heartbeat at which the cluster reopens, unless it was cleared. It outlasts a request that
-/// waits for a dead leader.
-pub const REOPENS_AFTER: Duration = Duration::from_secs(15);
 /// How long to wait for the cluster version. A new cluster raises it just after its members have started.
 pub const VERSION_TIMEOUT: Duration = Duration::from_secs(5);
 pub const VERSION_POLL_INTERVAL: Duration = Duration::from_millis(200);
-const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
+/// Intervals of the heartbeats that keep the cluster closed, and of those that keep the staged chunks.
+const CLOSE_EVERY: Duration = Duration::from_secs(1);
+const STAGE_EVERY: Duration = Duration::from_secs(10);
 /// Number of concurrent loads. They overlap reading, replicating and applying.
 const LOADS_IN_FLIGHT: usize = 4;
 /// How long a load waits for the members to free the old keys' space.
 const SPACE_AWAITED: Duration = Duration::from_mins(2);
 const SPACE_POLL_EVERY: Duration = Duration::from_millis(500);
-/// Attempts to send the largest step, and the time for each. A member refuses it until it has applied the close.
-const ARRIVAL_ATTEMPTS: usize = 4;
-const ARRIVAL_AWAITED: Duration = Duration::from_secs(20);
-/// Maximum number of users or roles in one step.
-const USERS_PER_STEP: usize = 256;
+/// Attempts to send a large step to a cluster that takes small ones, and the time for each.
+const ARRIVAL_ATTEMPTS: usize = 6;
+const ARRIVAL_AWAITED: Duration = Duration::from_secs(30);
 
-/// A restore that has closed its cluster.
-pub struct Filling {
+/// One restore or fill, as its command sends it.
+pub struct Restoring {
     client: Client,
     id: u64,
-    close: RestoreClose,
-    /// The response to the close.
-    pub closed: RestoreStepResponse,
+    is_staging: Cell<bool>,
+    /// Set once the cluster is closed.
+    close: OnceCell<RestoreClose>,
 }
 
 /// Returns the state of the cluster, and fails unless the cluster and the client's user allow a restore.
@@ -85,40 +84,31 @@ pub async fn status(client: &Client) -> Result<RestoreStatusResponse, Failure> {
     }
 }
 
-/// Returns whether an unfinished restore has begun to delete the cluster's keys.
-pub fn is_cleared(status: &RestoreStatusResponse) -> bool {
-    Custody::of(false, status.follows, status.restore.as_ref()).is_partial()
-}
-
-/// Returns the digests of all leases.
-pub async fn lease_digests(client: &Client) -> Result<Vec<LeaseDigest>, Failure> {
-    let mut digests: Vec<LeaseDigest> = Vec::new();
+/// Returns all leases.
+pub async fn running_leases(client: &Client) -> Result<Vec<ChangedLease>, Failure> {
+    let mut leases: Vec<ChangedLease> = Vec::new();
     loop {
         let request = RestoreStatusRequest {
             lists_leases: true,
-            after_lease: digests.last().map_or(0, |last| last.id),
+            after_lease: leases.last().map_or(0, |last| last.id),
             ..RestoreStatusRequest::default()
         };
         let page = retry(client, async |client| client.restore_status(request).await).await?;
         if page.leases.is_empty() {
-            return Ok(digests);
+            return Ok(leases);
         }
-        digests.extend(page.leases);
+        leases.extend(page.leases);
     }
 }
 
-impl Filling {
-    /// Prepares a restore that replaces the one in `status`, if there is one. This sends nothing.
-    pub fn new(client: &Client, status: &RestoreStatusResponse, close: RestoreClose) -> Self {
+impl Restoring {
+    /// Chooses the ID of a restore. This sends nothing.
+    pub fn new(client: &Client) -> Self {
         Self {
             client: client.clone(),
             id: random().max(1),
-            close: RestoreClose {
-                previous_id: status.restore.as_ref().map_or(0, |previous| previous.id),
-                timeout_ms: REOPENS_AFTER.as_millis() as u64,
-                ..close
-            },
-            closed: RestoreStepResponse::default(),
+            is_staging: Cell::new(false),
+            close: OnceCell::new(),
         }
     }
 
@@ -130,46 +120,62 @@ impl Filling {
         self.id
     }
 
-    /// Returns the ID of the restore that this one replaces, or 0.
-    pub fn previous_id(&self) -> u64 {
-        self.close.previous_id
-    }
-
-    /// Closes the cluster to writes.
-    pub async fn close(&mut self) -> Result<(), Failure> {
-        self.closed = self.heartbeat().await?;
+    /// Begins to stage chunks.
+    pub async fn prepare(&self, prepare: RestorePrepare) -> Result<(), Error> {
+        self.step(Step::Prepare(prepare)).await?;
+        self.is_staging.set(true);
         Ok(())
     }
 
-    /// Runs `work`, which must not block the thread, and keeps the cluster from reopening meanwhile.
-    pub async fn keep_closed<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-        let heartbeats = async {
+    /// Closes the cluster to writes.
+    pub async fn close(&self, close: RestoreClose) -> Result<RestoreStepResponse, Error> {
+        let closed = self.step(Step::Close(close.clone())).await?;
+        if close.standby.is_none() {
+            let revision = closed.header.unwrap_or_default().revision;
+            report::note(&format!("Closed the cluster to writes at revision {revision}"));
+        }
+        self.close.get_or_init(|| close);
+        Ok(closed)
+    }
+
+    /// Runs `work`, which must not block the thread. Meanwhile keeps the cluster from undoing the steps so far.
+    pub async fn with_heartbeats<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+        let repeat = async |interval, step: &dyn Fn() -> Option<Step>| -> Result<Infallible, Error> {
             loop {
-                sleep(HEARTBEAT_EVERY).await;
-                if let Err(error) = self.heartbeat().await {
-                    return error;
+                sleep(interval).await;
+                if let Some(step) = step() {
+                    self.step(step).await?;
                 }
             }
         };
+        let (close, stage) = (|| self.close_again(), || self.stage_again());
         tokio::select! {
             result = work => result,
-            error = heartbeats => Err(error.into()),
+            Err(error) = repeat(CLOSE_EVERY, &close) => Err(error.into()),
+            Err(error) = repeat(STAGE_EVERY, &stage) => Err(error.into()),
         }
     }
 
-    /// Returns once the cluster has confirmed that it is still closed.
-    pub async fn heartbeat(&self) -> Result<RestoreStepResponse, Error> {
-        self.step(Step::Close(self.close.clone())).await
+    fn close_again(&self) -> Option<Step> {
+        self.close.get().cloned().map(Step::Close)
     }
 
-    /// Tries once to reopen the cluster with its old state. Fails if that is cleared already.
+    fn stage_again(&self) -> Option<Step> {
+        self.is_staging.get().then(|| Step::Stage(Box::default()))
+    }
+
+    /// Tries once to drop the staged chunks, and to reopen the cluster with its old state. Fails if it is too late.
     pub async fn abandon(&self) -> Result<(), Error> {
         let request = self.request(Step::Abandon(true));
         self.client.restore_step(&request).await.map(drop)
     }
 
-    /// Fails unless a step of `bytes` reaches the closed cluster, through any proxy and within the members' limit. The
-    /// step belongs to no restore, so it changes nothing.
+    /// Sends a step that a proxy or a member may refuse for its size.
+    pub async fn send_large(&self, step: Step) -> Result<(), Failure> {
+        Ok(self.arrive(&self.request(step)).await??)
+    }
+
+    /// Fails unless a step of `bytes` reaches the closed cluster. The step belongs to no restore, so it changes nothing.
     pub async fn check_arrival(&self, bytes: usize) -> Result<(), Failure> {
         let padding = RestoreClear {
             from_key: vec![0; bytes].into(),
@@ -179,31 +185,39 @@ impl Filling {
             id: (!self.id).max(1),
             step: Some(Step::Clear(padding)),
         };
+        self.arrive(&request).await.map(drop)
+    }
+
+    /// Returns the cluster's result for `request`, or fails if it does not arrive.
+    async fn arrive(&self, request: &RestoreStep) -> Result<Result<(), Error>, Failure> {
         let client = self.client.with_deadline(self.client.deadline().max(ARRIVAL_AWAITED));
+        let is_result =
+            |error: &Error| error.reason() == Some(Reason::RestoreEnded) || error.row() == Some(&ServerError::NoSpace);
         let mut failures = 0;
         loop {
-            match client.restore_step(&request).await {
-                Err(error) if error.reason() != Some(Reason::RestoreEnded) => {
-                    // An outage is waited for here, so only the size can make every attempt fail.
-                    self.heartbeat().await?;
-                    failures += 1;
-                    if failures == ARRIVAL_ATTEMPTS {
-                        return Err(Failure::refused(format!(
-                            "the backup needs requests of {}, which do not reach the cluster: {error}. Raise the \
-                             request size limit of any proxy, such as nginx's client_max_body_size, and the members' \
-                             --max-request-bytes",
-                            display::bytes(bytes as u64)
-                        )));
-                    }
-                    sleep(SPACE_POLL_EVERY).await;
-                }
-                _ => return Ok(()),
+            let error = match client.restore_step(request).await {
+                Err(error) if !is_result(&error) => error,
+                result => return Ok(result.map(drop)),
+            };
+            // An outage is waited for here, so only the size can make every attempt fail. A member also refuses a large
+            // step until it has applied the close.
+            if let Some(heartbeat) = self.close_again().or_else(|| self.stage_again()) {
+                self.step(heartbeat).await?;
             }
+            failures += 1;
+            if failures == ARRIVAL_ATTEMPTS {
+                return Err(Failure::refused(format!(
+                    "the backup needs requests of {}, which do not reach the cluster: {error}. Raise the request size \
+                     limit of any proxy, such as nginx's client_max_body_size, and the members' --max-request-bytes",
+                    display::bytes(request.encoded_len() as u64)
+                )));
+            }
+            sleep(SPACE_POLL_EVERY).await;
         }
     }
 
-    /// Discards the history, continues at `revision`, and deletes all keys.
-    pub async fn clear(&self, revision: i64, way_back: &str) -> Result<(), Failure> {
+    /// Discards the history, continues at `revision`, and deletes all keys, of which there are `keys`.
+    pub async fn clear(&self, revision: i64, way_back: &str, keys: u64) -> Result<(), Failure> {
         let meter = report::meter("clearing", Unit::Keys);
         let mut from_key = Bytes::new();
         loop {
@@ -213,7 +227,7 @@ impl Filling {
                 way_back: way_back.to_owned(),
             };
             let response = self.step(Step::Clear(clear)).await?;
-            meter(self.closed.keys.saturating_sub(response.keys), self.closed.keys);
+            meter(keys.saturating_sub(response.keys), keys);
             if response
                 .restore
                 .is_none_or(|restore| restore.phase() != Phase::Clearing)
@@ -254,47 +268,18 @@ impl Filling {
         Ok(open.expect("the receiver took every load"))
     }
 
-    /// Sets and removes users and roles.
-    pub async fn set_users(&self, all: &RestoreUsers) -> Result<(), Failure> {
-        let mut steps = Vec::new();
-        let step = RestoreUsers::default;
-        for roles in all.roles.chunks(USERS_PER_STEP).map(<[_]>::to_vec) {
-            steps.push(RestoreUsers { roles, ..step() });
-        }
-        for users in all.users.chunks(USERS_PER_STEP).map(<[_]>::to_vec) {
-            steps.push(RestoreUsers { users, ..step() });
-        }
-        for removed_users in all.removed_users.chunks(USERS_PER_STEP).map(<[_]>::to_vec) {
-            steps.push(RestoreUsers {
-                removed_users,
-                ..step()
-            });
-        }
-        for removed_roles in all.removed_roles.chunks(USERS_PER_STEP).map(<[_]>::to_vec) {
-            steps.push(RestoreUsers {
-                removed_roles,
-                ..step()
-            });
-        }
-        for users in steps {
-            self.step(Step::Users(users)).await?;
-        }
-        Ok(())
-    }
-
-    /// Makes the cluster verify the loaded state, and open.
-    pub async fn open(&self, open: RestoreOpen) -> Result<(), Failure> {
-        let enables_auth = open.enable_auth.is_some();
-        let request = self.request(Step::Open(open));
+    /// Sends the step that makes the cluster verify the restore. Returns its revision afterwards, unless the step
+    /// `enables_auth` and its response was lost.
+    pub async fn last_step(&self, step: Step, enables_auth: bool) -> Result<Option<i64>, Failure> {
+        let request = self.request(step);
         let mut attempts = 0;
         let attempt = async |client: &Client| {
             attempts += 1;
             client.restore_step(&request).await
         };
         match retry(&self.client, attempt).await {
-            // The first attempt has enabled authentication, although its response was lost.
-            Err(error) if enables_auth && attempts > 1 && is_denial(&error) => Ok(()),
-            result => Ok(result.map(drop)?),
+            Err(error) if enables_auth && attempts > 1 && is_denial(&error) => Ok(None),
+            result => Ok(result?.header.map(|header| header.revision)),
         }
     }
 
@@ -317,7 +302,7 @@ impl Filling {
         }
     }
 
-    async fn step(&self, step: Step) -> Result<RestoreStepResponse, Error> {
+    pub async fn step(&self, step: Step) -> Result<RestoreStepResponse, Error> {
         let request = self.request(step);
         retry(&self.client, async |client| client.restore_step(&request).await).await
     }
@@ -340,7 +325,7 @@ fn is_exhausted(error: &Error) -> bool {
     )
 }
 
-fn is_denial(error: &Error) -> bool {
+pub fn is_denial(error: &Error) -> bool {
     matches!(
         error.row(),
         Some(ServerError::UserEmpty | ServerError::PermissionDenied | ServerError::AuthFailed)

@@ -33,7 +33,7 @@ use crate::{
     store::{
         apply::{
             budget::Budget,
-            leases::{delete_attached, forget_start},
+            leases::{self, delete_attached},
             members, moves,
             response::Response,
             transfers, txn, users,
@@ -321,7 +321,7 @@ pub(super) fn set_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, ttl: i64
     if let Some(before) = before {
         writer.registry.leases.remove(&id);
         writer.remove_hashed(layout::lease(id), &row(before));
-        forget_start(writer, id);
+        leases::forget(writer, id);
     }
     if ttl > 0 {
         writer.registry.leases.insert(id, ttl);

@@ -13,6 +13,7 @@ use proto::{
     etcdserverpb::{LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse},
     node::{CheckpointLeases, LeaseExpire},
 };
+use std::sync::Arc;
 
 pub(super) fn grant<E: Engine>(
     writer: &mut Writer<'_, E>,
@@ -105,6 +106,22 @@ pub(super) fn forget_start<E: Engine>(writer: &mut Writer<'_, E>, id: i64) {
     }
 }
 
+/// Marks a lease as no longer renewable, if it exists.
+pub(super) fn end_renewals<E: Engine>(writer: &mut Writer<'_, E>, id: i64) {
+    if writer.registry.leases.contains_key(&id) && Arc::make_mut(&mut writer.registry.ended_leases).insert(id) {
+        writer.set_hashed(layout::ended_lease(id), Bytes::new());
+    }
+}
+
+/// Deletes the start and the mark of a lease that is being deleted.
+pub(super) fn forget<E: Engine>(writer: &mut Writer<'_, E>, id: i64) {
+    forget_start(writer, id);
+    if writer.registry.ended_leases.contains(&id) {
+        Arc::make_mut(&mut writer.registry.ended_leases).remove(&id);
+        writer.remove_hashed(layout::ended_lease(id), &[]);
+    }
+}
+
 /// Gives every long lease its full TTL again, because its last renewals may be lost.
 pub(super) fn forget_ages<E: Engine>(writer: &mut Writer<'_, E>, changes: &mut Vec<LeaseChange>) {
     let started: Vec<i64> = writer.registry.lease_starts_ms.keys().copied().collect();
@@ -122,7 +139,7 @@ pub(super) fn end_lease<E: Engine>(writer: &mut Writer<'_, E>, id: i64, changes:
     };
     delete_attached(writer, id);
     writer.remove_hashed(layout::lease(id), &ttl.to_be_bytes());
-    forget_start(writer, id);
+    forget(writer, id);
     changes.push(LeaseChange::Revoked { id });
     true
 }

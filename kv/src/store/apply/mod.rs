@@ -133,7 +133,7 @@ pub(crate) fn command<E: Engine>(
             _ => moves::apply(writer, request, changes),
         },
         Op::RaiseRevision(request) => raise::apply(writer, request, &Principal::of(command), changes),
-        Op::RestoreStep(request) => restore::apply(writer, request, &Principal::of(command), changes),
+        Op::RestoreStep(request) => restore::apply(writer, request, command, changes),
     };
     writer.end_request();
     response

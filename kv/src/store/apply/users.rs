@@ -8,7 +8,7 @@ use crate::{
 };
 use proto::{
     Error,
-    node::{ChangeAuth, CopiedUsers, RestoreUsers},
+    node::{ChangeAuth, CopiedUsers, EnableAuth, RestoreUsers, change_auth::Change},
 };
 use std::sync::Arc;
 
@@ -29,6 +29,23 @@ pub(super) fn replace<E: Engine>(
 ) -> Result<(), Error> {
     let replaced = writer.registry.auth.replaced(request, principal, writer.revision())?;
     store(writer, replaced);
+    Ok(())
+}
+
+/// Like [`replace`], and then enables authentication if `enable` is set. Changes nothing if either fails.
+pub(super) fn replace_and_enable<E: Engine>(
+    writer: &mut Writer<'_, E>,
+    request: &RestoreUsers,
+    enable: Option<&EnableAuth>,
+    principal: &Principal,
+) -> Result<(), Error> {
+    let replaced = writer.registry.auth.replaced(request, principal, writer.revision())?;
+    let enabled = enable.map(|enable| replaced.0.changed(&Change::Enable(enable.clone())));
+    let enabled = enabled.transpose()?;
+    store(writer, replaced);
+    if let Some(enabled) = enabled {
+        store(writer, enabled);
+    }
     Ok(())
 }
 

@@ -17,7 +17,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 /// Bytes that each live key counts against the quota in addition to its key and value. They account for the record's
 /// numeric fields and for index space.
-const LIVE_ROW_BYTES: i64 = 48;
+pub(crate) const LIVE_ROW_BYTES: i64 = 48;
 /// Average key length for which a generation has space. With longer keys, it holds fewer.
 const KEY_BYTES_AVERAGE: usize = 80;
 /// Maximum memory per unit of the cache's capacity: a key, its slot and up to 4 buckets.

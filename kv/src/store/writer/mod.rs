@@ -102,6 +102,8 @@ pub(crate) struct Writer<'s, E: Engine> {
     /// Rows of `meta` that are written only in the batch's last write, together with the state row. They have no
     /// events, so recovery could not roll them back after a partial batch.
     deferred: Changes,
+    /// The leader's Unix time in milliseconds for the current entry.
+    pub(crate) time_ms: u64,
     /// Number of changes made by the current request.
     sub: i64,
     reference_rules: &'s mut ReferenceRules,
@@ -181,6 +183,7 @@ impl<'s, E: Engine> Writer<'s, E> {
             options: &shared.options,
             compressed_values: CompressedValues::default(),
             deferred: Changes::new(),
+            time_ms: 0,
             sub: 0,
             reference_rules,
             has_far_references: false,
@@ -227,6 +230,20 @@ impl<'s, E: Engine> Writer<'s, E> {
     /// Sets a key. If that creates it, it takes the `inherited` creation revision and version.
     pub(crate) fn put_inheriting(&mut self, key: &Bytes, value: Bytes, lease: i64, inherited: Option<Inherited>) {
         let live = self.metadata(key);
+        let next = live.map(|live| Inherited {
+            create_revision: live.create_revision,
+            version: live.version + 1,
+        });
+        self.put_over(key, live, value, lease, next.or(inherited));
+    }
+
+    /// Sets a key with the creation revision and version of `inherited`, whether or not it exists.
+    pub(crate) fn put_restored(&mut self, key: &Bytes, value: Bytes, lease: i64, inherited: Inherited) {
+        let live = self.metadata(key);
+        self.put_over(key, live, value, lease, Some(inherited));
+    }
+
+    fn put_over(&mut self, key: &Bytes, live: Option<KeyMetadata>, value: Bytes, lease: i64, kept: Option<Inherited>) {
         let was = PreviousState {
             live,
             row: live.and_then(|live| self.embedded_by_put(key, live)),
@@ -237,14 +254,10 @@ impl<'s, E: Engine> Writer<'s, E> {
             },
         };
         let at = self.next_change();
-        let first = inherited.unwrap_or(Inherited {
-            create_revision: at.main,
-            version: 1,
-        });
         let record = Record {
-            create_revision: live.map_or(first.create_revision, |live| live.create_revision),
+            create_revision: kept.map_or(at.main, |kept| kept.create_revision),
             modified: at,
-            version: live.map_or(first.version, |live| live.version + 1),
+            version: kept.map_or(1, |kept| kept.version),
             lease,
             value,
         };
@@ -285,6 +298,13 @@ impl<'s, E: Engine> Writer<'s, E> {
     /// Sets a row of `meta`, or deletes it if `row` is `None`. The change is written atomically with the state row.
     pub(crate) fn set_with_state(&mut self, key: Bytes, row: Option<Bytes>) {
         self.deferred.insert(key, row);
+    }
+
+    /// Stores a staged chunk. A crash may leave it without the record that counts it, and the replay then stores it again.
+    pub(crate) fn set_chunk(&mut self, key: Bytes, row: Bytes) {
+        // The sweep finds the chunks by these rows, without reading them.
+        self.set(Family::Meta, key.clone(), Some(Bytes::new()));
+        self.set(Family::Val, key, Some(row));
     }
 
     /// Adds the row of a lease, alarm, user or role, and includes it in the state hash.

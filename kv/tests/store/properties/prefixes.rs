@@ -88,7 +88,7 @@ fn fill(
         revision: backup.view().revision(),
         ..RestoreClear::default()
     };
-    let mut loads = Loads::of_standby(backup.view(), &store.view().lease_digests(0), prefixes);
+    let mut loads = Loads::of_standby(backup.view(), &store.view().lease_page(0), prefixes);
     let mut steps = vec![restore_step::Step::Close(close), restore_step::Step::Clear(clear)];
     steps.extend(std::iter::from_fn(|| loads.next_leases()).map(restore_step::Step::Load));
     steps.extend(std::iter::from_fn(|| loads.next_keys()).map(restore_step::Step::Load));

@@ -64,7 +64,10 @@ fn missing_journal_row_is_a_gap() {
         batch.delete(Family::Meta, rows.keys(Family::Meta, b"j", None).nth(missing).unwrap());
         store.engine().write(&batch);
         let store = recover(store.engine().clone(), StoreOptions::default());
-        assert_eq!(store.view().changes_after(&ORIGIN, usize::MAX), Err(Gap));
+        let before = store.view().changes_after(&ORIGIN, usize::MAX).unwrap_or_default();
+        assert_eq!(before.len(), missing);
+        let reached = before.last().map_or(ORIGIN, |entry| entry.place.unwrap());
+        assert_eq!(store.view().changes_after(&reached, usize::MAX), Err(Gap));
     }
 }
 

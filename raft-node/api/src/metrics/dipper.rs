@@ -186,6 +186,8 @@ pub(super) fn conditions(page: &mut Page, snapshot: &MetricsSnapshot) {
     let help = "Whether the cluster serves no reads or writes until a restore finishes.";
     let is_cleared = phase.is_some_and(|phase| phase != Phase::Closed);
     page.gauge("dipper_restore_cleared", help, u8::from(is_cleared));
+    let help = "Unix time at which the latest restore reopened the cluster; 0 if there was none.";
+    page.gauge("dipper_restore_timestamp_seconds", help, snapshot.restored_ms / 1000);
     let moves = |is_counted: fn(&PrefixMove) -> bool| snapshot.moves.iter().filter(|moved| is_counted(moved)).count();
     let help = "Number of moves of key prefixes from this cluster to others.";
     page.gauge("dipper_moves", help, snapshot.moves.len());

@@ -82,6 +82,8 @@ pub struct MetricsSnapshot {
     pub holds_version: bool,
     /// The phase of the restore that has closed the cluster, if there is one.
     pub restore_phase: Option<proto::node::restore::Phase>,
+    /// Unix time in milliseconds at which the latest restore reopened the cluster, or 0.
+    pub restored_ms: u64,
     /// The key prefixes that have moved to other clusters.
     pub moves: Vec<proto::node::PrefixMove>,
     pub postponed_leases: u64,

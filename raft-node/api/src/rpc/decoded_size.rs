@@ -70,16 +70,19 @@ static RESTORE_STEP: Shape = Shape::Message(
         (4, &RESTORE_LOAD),
         (5, &RESTORE_USERS),
         (6, &RESTORE_OPEN),
+        (9, &Shape::Message(512, 0, &[(2, &STAGED_CHUNK)])),
     ],
 );
 static RESTORE_CLOSE: Shape = Shape::Message(0, 0, &[(7, &Shape::Message(256, 96, &[]))]);
 static RESTORE_LOAD: Shape = Shape::Message(1024, 256, &[]);
+static STAGED_CHUNK: Shape = Shape::Message(1024, 256, &[(4, &Shape::Numbers), (5, &RESTORE_USERS)]);
 static RESTORE_USERS: Shape = Shape::Message(1024, 256, &[(1, &PERMISSIONS), (2, &STRINGS)]);
 static PERMISSIONS: Shape = Shape::Message(256, 192, &[]);
 static RESTORE_OPEN: Shape = Shape::Message(0, 0, &[(5, &MOVES), (8, &RESTORE_USERS)]);
-static RECOVER: Shape = Shape::Message(0, 0, &[(3, &Shape::Message(0, 1024, &[(2, &REPORT)]))]);
+static RECOVER: Shape = Shape::Message(0, 0, &[(3, &Shape::Message(0, 2048, &[(2, &REPORT)]))]);
 static REPORT: Shape = Shape::Message(0, 0, &[(3, &MEMBERSHIP), (7, &STRINGS)]);
-static MEMBERSHIP: Shape = Shape::Message(0, 512, &[(2, &STRINGS), (5, &Shape::Numbers)]);
+static MEMBERSHIP: Shape = Shape::Message(0, 512, &[(2, &STRINGS), (5, &Shape::Numbers), (13, &STAGING)]);
+static STAGING: Shape = Shape::Message(0, 16, &[(5, &Shape::Numbers)]);
 
 /// Returns an upper estimate of the memory that decoding a request of `rpc` takes, in addition to `message`.
 pub fn decoded_bytes(rpc: Rpc, message: &[u8]) -> usize {

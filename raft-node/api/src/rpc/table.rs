@@ -110,6 +110,7 @@ macro_rules! rpc_table {
                 RevisionAt unary user Data (charged history::revision_at);
                 KeyHistory unary user Data (charged history::key_history);
                 RangeHistory unary user Data (charged history::range_history);
+                ListRestores unary user Status (async history::list_restores);
             }
             "dipper.operations.Operations" {
                 Stream bidi_stream user Each (raw operations::handle);

@@ -5,9 +5,10 @@ use kv::{AtTime, Event, PrevKv, Reserve, View, engine::Engine};
 use proto::{
     Error, KeyRange,
     history::{
-        Change, KeyHistoryRequest, KeyHistoryResponse, RangeHistoryRequest, RangeHistoryResponse, RevisionAtRequest,
-        RevisionAtResponse,
+        Change, KeyHistoryRequest, KeyHistoryResponse, ListRestoresRequest, ListRestoresResponse, RangeHistoryRequest,
+        RangeHistoryResponse, RevisionAtRequest, RevisionAtResponse,
     },
+    node::RestoreRecord,
 };
 
 use crate::{
@@ -15,6 +16,7 @@ use crate::{
     member::Member,
     rpc::{
         call::Call,
+        caller::Caller,
         metered_read::{Effort, explain_size, with_encoding},
     },
 };
@@ -34,6 +36,25 @@ pub(crate) async fn revision_at<M: Member>(
         AtTime::Before(time_ms) => (0, time_ms),
     };
     Ok(RevisionAtResponse { revision, time_ms })
+}
+
+/// Lists the finished restores. Only root sees who ran them, and the files and buckets that they name.
+pub async fn list_restores<M: Member>(
+    member: &M,
+    _: ListRestoresRequest,
+    caller: &Caller,
+) -> Result<ListRestoresResponse, Error> {
+    let view = caller.read_index(member).await?;
+    Ok(ListRestoresResponse {
+        restores: visible_restores(&view, caller),
+    })
+}
+
+/// Returns the finished restores as `caller` may see them.
+pub(super) fn visible_restores<E: Engine>(view: &View<E>, caller: &Caller) -> Vec<RestoreRecord> {
+    let is_root = view.auth().may_administer(&caller.principal).is_ok();
+    let visible = |record: &RestoreRecord| if is_root { record.clone() } else { record.redacted() };
+    view.membership().finished_restores().map(visible).collect()
 }
 
 pub(crate) async fn key_history<M: Member>(

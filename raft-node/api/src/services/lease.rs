@@ -372,7 +372,9 @@ async fn renewed<M: Member>(
     // Read the revision before renewing, as etcd does. The header's revision may then be slightly old, but never too
     // new.
     let header = header(member, member.view().revision());
-    let ttls = member.lease_renew(ids.to_vec(), deadline).await?;
+    // The leader extends a lease as soon as a renewal arrives, so it must not get those that a restore has ended.
+    let renewable = member.view().without_ended_leases(ids);
+    let ttls = member.lease_renew(renewable, deadline).await?;
     // Refusing only now keeps the leases alive through a move that is abandoned.
     member.view().refuse_if_leases_are_elsewhere()?;
     let response = |(id, ttl)| LeaseKeepAliveResponse {

@@ -7,7 +7,7 @@ use proto::{
         ListMovedRequest, ListMovedResponse, MoveChangesRequest, MoveChangesResponse, MoveStatusRequest,
         MoveStatusResponse, MoveStepResponse, MovedPrefix,
     },
-    node::{ChangedLease, MoveStep, change_auth::Change, command::Op, move_step::Step},
+    node::{ChangedLease, MoveStep, Place, change_auth::Change, command::Op, move_step::Step},
 };
 
 use super::{
@@ -122,7 +122,7 @@ pub(crate) async fn changes<M: Member>(
 ) -> Result<MoveChangesResponse, Error> {
     let (prefixes, from) = (prefixes_of(&request.prefixes)?, request.from_revision.max(1));
     let (Some(first), Some(last)) = (prefixes.ranges().next(), prefixes.ranges().next_back()) else {
-        return entries(member, from, call).await;
+        return entries(member, from, request.after, call).await;
     };
     let range = match last.to() {
         Some(end) => KeyRange::Between(first.from().clone(), end),
@@ -171,17 +171,31 @@ pub(crate) async fn changes<M: Member>(
 }
 
 /// Reads the changes of all keys as the archive has them. A standby needs them across a move, which ends its watch.
-async fn entries<M: Member>(member: &M, from: i64, call: &Call<'_, M>) -> Result<MoveChangesResponse, Error> {
+/// A restore names the position `after` instead of a revision, and gets the entries whole.
+async fn entries<M: Member>(
+    member: &M,
+    from: i64,
+    after: Option<Place>,
+    call: &Call<'_, M>,
+) -> Result<MoveChangesResponse, Error> {
     let view = call.caller.read_index(member).await?;
     view.refuse_if_cleared()?;
+    if let Some(place) = after {
+        // The request was admitted under an older view, in which authentication may have been disabled.
+        view.auth().may_administer(&call.caller.principal)?;
+        if !(0..=view.revision()).contains(&place.revision) || place.index > view.applied().index {
+            return Err(Error::FutureRev);
+        }
+    }
     let read = move |reserve: Reserve<'_>| {
-        let place = view.place_before(from - 1);
+        let place = after.unwrap_or_else(|| view.place_before(from - 1));
         let mut entries = view
             .changes_after(&place, HISTORY_BYTES)
             .map_err(|_| Error::Compacted)?;
         with_encoding(reserve)(entries.iter().map(prost::Message::encoded_len).sum())?;
         // A standby of a live cluster copies the users as a whole, and takes no alarms.
-        for journal in entries.iter_mut().flat_map(|entry| &mut entry.journal) {
+        let reduced = entries.iter_mut().filter(|_| after.is_none());
+        for journal in reduced.flat_map(|entry| &mut entry.journal) {
             journal
                 .users
                 .retain(|user| matches!(user.change, Some(Change::Moves(_))));

@@ -17,6 +17,7 @@ use tonic::{
     metadata::MetadataMap,
 };
 
+use super::history::visible_restores;
 use crate::{
     lifecycle::Link,
     member::{Admin, Member},
@@ -29,6 +30,10 @@ pub async fn look<M: Admin>(member: &M, _: LookRequest, caller: &Caller) -> Resu
     let mut cluster = member.cluster_overview().await;
     let view = member.view();
     let mut departure = None;
+    let restores = visible_restores(&view, caller);
+    if !restores.is_empty() {
+        Arc::make_mut(&mut cluster).restores = restores;
+    }
     // Only root sees these, because a restore names the files and buckets of backups, and a move names parts of keys.
     if view.auth().may_administer(&caller.principal).is_ok() {
         if let Some(restore) = view.membership().unfinished_restore() {

@@ -1,8 +1,9 @@
 //! The RPCs with which `dipperctl` restores a backup into this cluster. See `kv`'s `apply::restore`.
 
+use prost::Message as _;
 use proto::{
-    Error, RESTORE_STEPS_FROM,
-    node::{RestoreStep, command::Op, restore_step::Step},
+    Error, RESTORE_STEPS_FROM, STAGED_RESTORES_FROM,
+    node::{ChangedLease, RestoreCommit, RestoreStep, StagedChunk, command::Op, restore_step::Step},
     restore::{RestoreStatusRequest, RestoreStatusResponse, RestoreStepResponse},
 };
 
@@ -14,14 +15,21 @@ use crate::{
     rpc::{call::Call, caller::Caller, metered_read::Effort, response_header::header},
 };
 
+/// Number of times that a staged byte is written: to the log, its chunk, its record and its event.
+const STAGED_COPIES: u64 = 4;
+
 pub async fn step<M: Member>(
     member: &M,
     mut request: RestoreStep,
     caller: &Caller,
 ) -> Result<RestoreStepResponse, Error> {
     match &mut request.step {
-        Some(Step::Load(load)) if load.leases.iter().any(|lease| lease.ttl > LEASE_TTL_MAX) => {
-            return Err(Error::LeaseTTLTooLarge);
+        Some(Step::Load(load)) => check_ttls(&load.leases)?,
+        Some(Step::Stage(stage)) => {
+            if let Some(chunk) = &stage.chunk {
+                check_ttls(&chunk.leases)?;
+                check_room(member, chunk)?;
+            }
         }
         Some(Step::Open(open)) => {
             let copied = open.users.as_mut().and_then(|users| users.enable.as_mut());
@@ -29,9 +37,18 @@ pub async fn step<M: Member>(
                 enable.token_key = new_token_key();
             }
         }
+        Some(Step::Commit(RestoreCommit {
+            enable_auth: Some(enable),
+            ..
+        })) => enable.token_key = new_token_key(),
         _ => {}
     }
-    require_version(member, caller, RESTORE_STEPS_FROM).await?;
+    let version = if request.is_staged() {
+        STAGED_RESTORES_FROM
+    } else {
+        RESTORE_STEPS_FROM
+    };
+    require_version(member, caller, version).await?;
     match write(member, Op::RestoreStep(request), caller).await? {
         ::kv::Response::RestoreStep {
             revision,
@@ -46,6 +63,30 @@ pub async fn step<M: Member>(
         }),
         other => panic!("a step of a restore was applied as {other:?}"),
     }
+}
+
+fn check_ttls(leases: &[ChangedLease]) -> Result<(), Error> {
+    if leases.iter().any(|lease| lease.ttl > LEASE_TTL_MAX) {
+        return Err(Error::LeaseTTLTooLarge);
+    }
+    Ok(())
+}
+
+/// Fails if the disks are full, unless the space that is kept for deletes can also take the chunks and their swap. A full
+/// cluster can thus be restored to a smaller state.
+fn check_room<M: Member>(member: &M, chunk: &StagedChunk) -> Result<(), Error> {
+    let status = member.cluster_status();
+    let staged_bytes = member
+        .view()
+        .membership()
+        .staging
+        .as_ref()
+        .map_or(0, |staging| staging.bytes);
+    let needed_bytes = STAGED_COPIES * (staged_bytes + chunk.encoded_len() as u64);
+    if status.disk_full && needed_bytes > status.delete_room_bytes {
+        return Err(Error::NoSpace);
+    }
+    Ok(())
 }
 
 pub(crate) async fn status<M: Admin>(
@@ -73,6 +114,10 @@ pub(crate) async fn status<M: Admin>(
         leases_max: member.limits().memory.leases_max() as u64,
         disk_headroom_bytes: member.disk_headroom_bytes(),
         backup_recipients: member.backup_recipients().to_owned(),
+        applied_index: view.applied().index,
+        staging: view.membership().staging.clone(),
+        restores: view.membership().restores.clone(),
+        delete_room_bytes: member.cluster_status().delete_room_bytes,
         ..RestoreStatusResponse::default()
     };
     if request.copies_users {
@@ -81,7 +126,7 @@ pub(crate) async fn status<M: Admin>(
         response.users = Some(view.auth().to_copy());
     }
     if request.lists_leases {
-        let read = call.read(Effort::LongScan, move |_| Ok(view.lease_digests(request.after_lease)));
+        let read = call.read(Effort::Scan, move |_| Ok(view.lease_page(request.after_lease)));
         response.leases = read.await?;
     }
     if request.checks_archive {

@@ -67,7 +67,14 @@ pub(crate) async fn handle<M: Member>(request: Request<M>) -> Result<ResponseBod
     // Wait until a restarted member has caught up. Otherwise a watch with `start_revision` 0 could repeat events that
     // the client has already seen.
     let settled = member.settled_view(call.caller.deadline).await;
-    if let Err(error) = settled.and_then(|_| authorization::check_reopened(member, &head.metadata)) {
+    let admitted = settled.and_then(|view| {
+        // As on a cluster without a leader, only a client that has asked for one is told. Others wait.
+        if call.caller.requires_leader && view.membership().recorded_custody().is_partial() {
+            return Err(Error::NoLeader);
+        }
+        authorization::check_reopened(member, &head.metadata)
+    });
+    if let Err(error) = admitted {
         return Err(call.refuse(&error).await);
     }
     let auth = WatchAuth::new(&head.context, &head.metadata);
@@ -122,6 +129,9 @@ pub struct Session<M: Member> {
     move_notice: MoveNotice,
     /// Set while a move has closed the whole cluster.
     closure: Option<Closure>,
+    /// Whether a restore has made the state partial. A watch that ended now would tell its client to list the keys, which
+    /// fails, and some clients never try again.
+    awaits_restore: bool,
     progress: Progress,
 }
 
@@ -187,6 +197,7 @@ impl<M: Member> Session<M> {
             moved_epoch: kv::MovedEpoch::default(),
             move_notice,
             closure: None,
+            awaits_restore: false,
             progress,
         }
     }
@@ -198,7 +209,7 @@ impl<M: Member> Session<M> {
         if let Some(reason) = self.auth.login_reason().cloned() {
             return Err(self.close_for_login(reason).await);
         }
-        let has_pending_work = !self.lagging.is_empty();
+        let has_pending_work = !self.lagging.is_empty() && !self.awaits_restore;
         let request = next_request(&mut self.requests);
         tokio::select! {
             biased;
@@ -238,7 +249,8 @@ impl<M: Member> Session<M> {
         }
         self.cancel_moved(&view);
         self.track_closure(&view);
-        if self.lacking.is_none() {
+        self.awaits_restore = view.membership().recorded_custody().is_partial();
+        if self.lacking.is_none() && !self.awaits_restore {
             self.pull(view).await;
             self.page_memory.release();
         }

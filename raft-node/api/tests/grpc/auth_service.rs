@@ -126,7 +126,7 @@ fn matrix_row(rpc: Rpc) -> (Allowed, Vec<u8>) {
         ),
         Rpc::LeaseLeases => (Allowed::App, none()),
         Rpc::MemberList => (Allowed::Users, MemberListRequest { linearizable: true }.encode_to_vec()),
-        Rpc::Status | Rpc::Look | Rpc::RevisionAt | Rpc::ListMoved => (Allowed::Users, none()),
+        Rpc::Status | Rpc::Look | Rpc::RevisionAt | Rpc::ListMoved | Rpc::ListRestores => (Allowed::Users, none()),
         Rpc::KeyHistory | Rpc::RangeHistory => {
             // One encoding serves both RPCs, because their requests use the same field number.
             let key = "k".into();

@@ -383,6 +383,7 @@ impl Member for Fake {
             round_trip: Duration::ZERO,
             raft_index: state.index,
             disk_full: false,
+            delete_room_bytes: u64::MAX,
             serving: true,
         }
     }

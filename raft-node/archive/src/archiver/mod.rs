@@ -204,6 +204,7 @@ impl<S: Source> Archiver<S> {
         let incarnations = self.source.incarnations().await;
         open.claim.add_owners(&incarnations).await?;
         open.add_peer_urls(self.source.peer_urls()).await?;
+        open.add_restores(self.source.restores()).await?;
         if self.settings.recipients.is_none() && open.head.base().is_some_and(|base| base.is_encrypted) {
             return Err(plaintext_refusal());
         }
@@ -229,6 +230,7 @@ impl<S: Source> Archiver<S> {
             return Ok(false);
         };
         let (to, bytes_max) = (open.head.to(), self.settings.object_bytes);
+        let revision = self.source.position().revision;
         let Ok(entries) = self.source.changes_after(to, bytes_max).await else {
             if !open.head.skip_to_base() {
                 open.is_compacted = true;
@@ -236,7 +238,10 @@ impl<S: Source> Archiver<S> {
             }
             return Ok(false);
         };
-        let is_whole = entries.iter().map(Message::encoded_len).sum::<usize>() < bytes_max;
+        // The entries also end before a restore, whose state the archive lacks.
+        let reached = entries.last().and_then(|entry| entry.place).unwrap_or(to);
+        let is_whole =
+            entries.iter().map(Message::encoded_len).sum::<usize>() < bytes_max && reached.revision >= revision;
         let clock = self.source.clock();
         let idle = Duration::from_millis(clock.monotonic_ms - open.moved_ms);
         if entries.is_empty() && !open.is_heartbeat_due && idle < HEARTBEAT_INTERVAL {
@@ -323,6 +328,7 @@ impl<S: Source> Archiver<S> {
                 elapsed_since_ms: unmoved.map_or(now_ms, |open| open.elapsed_since_ms),
                 is_compacted: false,
                 is_heartbeat_due: true,
+                restored_at: previous.as_ref().map_or(0, |open| open.restored_at),
                 peer_urls: previous.map_or_default(|open| open.peer_urls),
             }
         });

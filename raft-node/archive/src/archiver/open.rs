@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use proto::node::RestoreRecord;
+
 use crate::{Error, head::Head, names::SnapshotName, ownership::Claim};
 
 /// The timeline of this member's history.
@@ -20,6 +22,8 @@ pub struct Open {
     pub is_heartbeat_due: bool,
     /// The peer URLs that the timeline is known to list.
     pub peer_urls: BTreeSet<String>,
+    /// The revision of the latest restore that the timeline is known to list, or 0.
+    pub restored_at: i64,
 }
 
 impl Open {
@@ -38,6 +42,17 @@ impl Open {
             if !self.peer_urls.contains(&url) {
                 self.claim.timeline.add_peer_url(&url).await?;
                 self.peer_urls.insert(url);
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the restores that the timeline may not list yet.
+    pub async fn add_restores(&mut self, records: Vec<RestoreRecord>) -> Result<(), Error> {
+        for record in records {
+            if record.revision > self.restored_at {
+                self.claim.timeline.add_restore(&record).await?;
+                self.restored_at = record.revision;
             }
         }
         Ok(())

@@ -24,6 +24,7 @@ mod zones;
 
 pub use members::without_members;
 pub use moves::departure;
+pub use restore::describe_record;
 
 use display::{escape, quote};
 

@@ -1,15 +1,63 @@
-//! Explains a cluster that a restore has closed. Its clients see only `etcdserver: no leader`.
+//! Explains a cluster that a restore has closed, whose clients see only `etcdserver: no leader`, and reports the latest
+//! restores.
 
 use display::seconds;
-use proto::node::{Restore, restore::Phase};
+use jiff::Timestamp;
+use proto::node::{Restore, RestoreRecord, restore::Phase};
 
-use super::{Finding, bad};
+use super::{Finding, advice, bad, ok};
 use crate::{Cluster, Fix};
 
 const CHECK: &str = "restore";
 const CLEARED: &str = "Reads and writes fail with \"no leader\" until a restore finishes";
+/// Age up to which the latest restore is a note, with its way back.
+const RECENT_SECONDS: f64 = 86_400.0;
 
 pub fn restore(cluster: &Cluster) -> Vec<Finding> {
+    let mut findings = unfinished(cluster);
+    findings.extend(latest(cluster));
+    findings
+}
+
+/// Returns a sentence on a finished restore.
+pub fn describe_record(record: &RestoreRecord) -> String {
+    let time = |ms: u64| Timestamp::from_second((ms / 1000).cast_signed()).unwrap_or_default();
+    let backup = record.backup.unwrap_or_default();
+    let mut text = format!("The cluster was restored at {}", time(record.time_ms));
+    for (word, name) in [("by", &record.user), ("from", &record.client)] {
+        if !name.is_empty() {
+            text = format!("{text} {word} {}", String::from_utf8_lossy(name));
+        }
+    }
+    text = format!("{text}, to revision {} of a backup", backup.revision);
+    if backup.time_ms > 0 {
+        text = format!("{text} of {}", time(backup.time_ms));
+    }
+    if !record.source.is_empty() {
+        text = format!("{text} ({})", record.source);
+    }
+    format!(
+        "{text}. That replaced revision {} with revision {}",
+        record.replaced_revision, record.revision
+    )
+}
+
+fn latest(cluster: &Cluster) -> Option<Finding> {
+    let record = cluster.restores.last()?;
+    let text = describe_record(record);
+    let now_ms = cluster.reports().map(|(_, report)| report.received_ms).max()?;
+    if (now_ms as f64 - record.time_ms as f64) / 1000.0 > RECENT_SECONDS {
+        return Some(ok(CHECK, text));
+    }
+    let finding = advice(CHECK, text);
+    if record.way_back.is_empty() {
+        return Some(finding);
+    }
+    let step = "Only if that was a mistake, go back, on the host that ran it. That discards the writes since:";
+    Some(finding.step(step).steps([Fix::Restore(record.way_back.clone())]))
+}
+
+fn unfinished(cluster: &Cluster) -> Vec<Finding> {
     if let Some(restore) = &cluster.restore {
         return Vec::from_iter(describe(restore));
     }
@@ -44,6 +92,7 @@ fn describe(restore: &Restore) -> Option<Finding> {
         Phase::Finished | Phase::Abandoned => None,
         _ if restore.standby.is_some() => Some(filling(restore)),
         Phase::Closed => Some(closed(restore)),
+        Phase::Swapping => Some(swapping(restore)),
         // No command has begun this one.
         _ if restore.id == 0 => Some(awaited()),
         Phase::Clearing | Phase::Loading => Some(cleared(restore)),
@@ -84,6 +133,14 @@ fn closed(restore: &Restore) -> Finding {
         "Wait. If dipperctl restore has stopped, the cluster reopens unchanged within {}.",
         seconds(restore.timeout_ms as f64 / 1000.0)
     ))
+}
+
+fn swapping(restore: &Restore) -> Finding {
+    let text = format!(
+        "A restore of {} is committed, and the members are writing its changes. {CLEARED}",
+        restore.source
+    );
+    bad(CHECK, text).step("Wait. The cluster finishes without the command, while it has a quorum with disk space.")
 }
 
 fn cleared(restore: &Restore) -> Finding {

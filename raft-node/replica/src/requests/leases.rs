@@ -259,6 +259,7 @@ impl UnappliedLeases {
                 Op::LeaseGrant(grant) => self.last_entry.extend([(grant.id, index)]),
                 Op::LeaseRevoke(revoke) => self.last_entry.extend([(revoke.id, index)]),
                 Op::LeaseExpire(expire) => self.last_entry.extend(expire.ids.iter().map(|id| (*id, index))),
+                Op::RestoreStep(step) if step.only_stages() => {}
                 Op::Follow(_) | Op::MoveStep(_) | Op::RaiseRevision(_) | Op::RestoreStep(_) => {
                     self.last_entry_for_all = index;
                 }

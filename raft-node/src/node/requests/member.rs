@@ -147,6 +147,7 @@ impl Member for Service {
             } else {
                 *self.space.disk_full.borrow()
             },
+            delete_room_bytes: status.raft.room.delete_bytes,
             serving: status.raft.serving,
         }
     }

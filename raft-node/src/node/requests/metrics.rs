@@ -122,6 +122,11 @@ impl MetricsSource {
             holds_version: self.node.peers.held_version().is_some(),
             is_standby: view.membership().follows,
             restore_phase: view.membership().unfinished_restore().map(proto::node::Restore::phase),
+            restored_ms: view
+                .membership()
+                .finished_restores()
+                .next_back()
+                .map_or(0, |record| record.time_ms),
             moves: view.moved().table().moves.clone(),
             postponed_leases: self.space.deletes.postponed_leases.load(Ordering::Relaxed),
             disk_headroom: *self.space.disk_headroom.borrow(),

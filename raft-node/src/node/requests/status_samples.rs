@@ -150,6 +150,7 @@ impl StatusSamples {
             // Only root sees the moves and the restore, so they are added for each request.
             moves: Vec::new(),
             restore: None,
+            restores: Vec::new(),
             clients_of_moved: BTreeMap::new(),
             endpoints: Vec::new(),
         };

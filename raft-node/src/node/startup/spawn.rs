@@ -19,8 +19,8 @@ use crate::{
         space::{alarm, delete_space, discard, monitor},
         tasks::{
             archive, backups, certificates, compaction, files, former_peers, integrity, join_secret,
-            lease_grace::LeaseGrace, measure::measure, publish::publish_member, rejections, replacement, root_user,
-            supervisor::supervise, token_clocks, token_key, version, watermarks, zone,
+            lease_grace::LeaseGrace, measure::measure, publish::publish_member, rejections, replacement, restore,
+            root_user, supervisor::supervise, token_clocks, token_key, version, watermarks, zone,
         },
     },
 };
@@ -100,6 +100,8 @@ pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: 
     runtime.spawn(audit::record_membership(node()));
     runtime.spawn(rejections::check(node()));
     runtime.spawn(supervise::<proto::node::Restore>(node()));
+    runtime.spawn(supervise::<proto::node::Staging>(node()));
+    runtime.spawn(restore::finish_committed(node()));
     runtime.spawn(supervise::<proto::node::PrefixMove>(node()));
     runtime.spawn(supervise::<LeaseGrace>(node()));
     runtime.spawn(former_peers::check(node(), config.auto_dir(), has_founded));

@@ -16,7 +16,7 @@ use archive::{Archive, Archiver, Clock, Compacted, Event, Export, Health, Incarn
 use host::{data_dir, snapshots::Backups, unix_ms};
 use kv::{HistoryHold, backup::Gap};
 use proto::{
-    node::{ArchivedEntry, Journal, Place},
+    node::{ArchivedEntry, Journal, Place, RestoreRecord},
     restore::ArchiveCheck,
 };
 use slog::{info, warn};
@@ -218,8 +218,8 @@ async fn archive_continuously(
     }
 }
 
-/// Resolves once a restore has closed the cluster at a revision that the archive lacks. Clients cannot write until the
-/// members report that revision as archived.
+/// Resolves once a restore has closed the cluster at a revision that the archive lacks. Before cluster version 11, clients
+/// cannot write until the members report that revision as archived.
 async fn until_restore_waits(node: &Node, health: Health) {
     loop {
         sleep(RESTORE_POLL_EVERY).await;
@@ -236,11 +236,11 @@ async fn until_restore_waits(node: &Node, health: Health) {
     }
 }
 
-/// Returns whether the state is partial because of a restore, or is a standby's, whose changes are in the archive of the
-/// cluster that it follows.
+/// Returns whether a restore has cleared the state, or it is a standby's, whose changes are in the archive of the cluster
+/// that it follows. During a swap, the archive may still lack the last changes before it.
 fn has_nothing_to_archive(node: &Node) -> bool {
-    let custody = node.latest().membership().recorded_custody();
-    custody.is_standby() || custody.is_partial()
+    let view = node.latest();
+    view.membership().follows || view.membership().is_cleared()
 }
 
 /// Makes this member refuse the archive's directory whenever it looks like an unmounted share, also after a restart.
@@ -328,14 +328,16 @@ struct NodeSource {
 }
 
 impl NodeSource {
-    /// Returns whether the latest restore has replaced the state at `revision`.
+    /// Returns whether a restore has replaced the state at `revision`.
     fn was_replaced_at(&self, revision: i64) -> bool {
         let view = self.node.latest();
         let restore = view.membership().restore.as_ref();
         let replaced = restore
             .filter(|restore| restore.cleared_index > 0)
             .and_then(|restore| restore.closed_at);
+        let mut records = view.membership().restores.iter();
         replaced.is_some_and(|place| place.revision == revision)
+            || records.any(|record| record.replaced_revision == revision)
     }
 }
 
@@ -363,6 +365,14 @@ impl Source for NodeSource {
         peer_urls(&self.node)
     }
 
+    fn restores(&self) -> Vec<RestoreRecord> {
+        let view = self.node.latest();
+        view.membership()
+            .finished_restores()
+            .map(RestoreRecord::redacted)
+            .collect()
+    }
+
     async fn catch_up(&self) -> bool {
         let deadline = Instant::now() + self.node.limits.request_timeout;
         self.node.read_index(deadline).await.is_ok()
@@ -382,6 +392,9 @@ impl Source for NodeSource {
     }
 
     async fn export(&self) -> Result<Export, String> {
+        while self.node.latest().membership().is_swapping() {
+            sleep(RESTORE_POLL_EVERY).await;
+        }
         let published = Arc::clone(&self.node.published);
         let deadline = Instant::now() + limits::ARCHIVE_SNAPSHOT_WAITS_MAX;
         let (taken, taken_ms) = watch::channel(0);

@@ -78,6 +78,8 @@ struct Index {
     moved_epoch: kv::MovedEpoch,
     /// Whether a move has closed the cluster. A change wakes all streams too.
     is_moved: bool,
+    /// Whether a restore has made the state partial. Watches wait for its end, which wakes all streams too.
+    is_partial: bool,
     numbers: u64,
     keys: HashMap<Bytes, Group>,
     ranges: IntervalTree<Group>,
@@ -106,14 +108,17 @@ impl Watchers {
         let mut woken = mem::take(&mut index.wake_on_publish);
         let moved_epoch = view.moved().epoch(view.revision());
         let is_moved = view.custody() == Custody::Moved;
-        if !Arc::ptr_eq(&index.auth, view.auth()) || index.moved_epoch != moved_epoch || index.is_moved != is_moved {
+        let is_partial = view.membership().recorded_custody().is_partial();
+        let has_changed = (index.moved_epoch, index.is_moved, index.is_partial) != (moved_epoch, is_moved, is_partial);
+        if has_changed || !Arc::ptr_eq(&index.auth, view.auth()) {
             // Wake every stream, so that it checks its watches again.
             index.moved_epoch = moved_epoch;
             index.is_moved = is_moved;
+            index.is_partial = is_partial;
             index.auth = Arc::clone(view.auth());
             index.each(&mut |registration| woken.push(Arc::clone(&registration.stream)));
         }
-        if view.revision() > index.notified {
+        if view.revision() > index.notified && !is_partial {
             if self.watches.load(Ordering::Relaxed) > 0 {
                 index.mark_since(view, &mut woken);
             }

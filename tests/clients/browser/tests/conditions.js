@@ -75,7 +75,7 @@ exports.clusterThatAwaitsARestoreIsNamedOnEveryPage = async ({ tab, start }) => 
   await expectOnEveryPage(tab, "Restoring", "until a restore has finished");
 };
 
-exports.openKeyFollowsARestore = async ({ tab, start }) => {
+exports.restoreAsksForAReload = async ({ tab, start }) => {
   const member = await start();
   const snapshot = path.join(member.directory, "snapshot.db");
   await member.put("a", "saved");
@@ -86,6 +86,8 @@ exports.openKeyFollowsARestore = async ({ tab, start }) => {
   await tab.see("changed", tab.value);
   await tab.seeList(["a", "b"]);
   await member.ctl("restore", "--yes", `--undo-dir=${member.directory}`, snapshot);
+  await tab.see(/restored.*Reload the page/);
+  await tab.open(member, "#keys/a");
   await tab.see("saved", tab.value);
   await tab.seeList(["a"]);
   await tab.seeState("Live");

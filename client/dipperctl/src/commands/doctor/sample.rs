@@ -10,7 +10,7 @@ use dipper_client::{
     Client,
     cluster::{ZoneListRequest, ZoneListResponse},
     etcdserverpb::{AlarmMember, StatusResponse},
-    restore::{Restore, RestoreStatusRequest},
+    restore::{Restore, RestoreRecord, RestoreStatusRequest},
 };
 use doctor::{Cluster, Member, MemberReport, NoReport, Status};
 use futures_util::future::join_all;
@@ -62,12 +62,14 @@ pub async fn sample_cluster(global: &Global, members: &[MemberClient], watch: Du
     let (alarms, zones) = (obstacles::alarms(&client).await?, zones(&client, &now).await?);
     let moves = moves(&client, &now).await;
     let restore = restore(&client, &now).await;
+    let restores = restores(&client, &now).await;
     let samples = members.iter().zip(before).zip(now);
     Ok(Cluster {
         members: samples
             .map(|((member, before), now)| to_member(member, &zones, before, now))
             .collect(),
         alarms,
+        restores,
         preferred_zones: zones.preferred,
         drained_zones: zones.drained,
         moves,
@@ -108,6 +110,16 @@ async fn restore(client: &Client, samples: &[Sample]) -> Option<Restore> {
         .await
         .ok()?
         .restore
+}
+
+/// Returns the finished restores. Reading them needs a quorum.
+async fn restores(client: &Client, samples: &[Sample]) -> Vec<RestoreRecord> {
+    let mut reports = samples.iter().flat_map(|sample| &sample.report);
+    let has_restores = |report: &MemberReport| report.now.get("dipper_restore_timestamp_seconds") > Some(0.0);
+    if !reports.any(|report| has_restores(report) && report.status.leader != 0) {
+        return Vec::new();
+    }
+    client.restores().await.unwrap_or_default()
 }
 
 /// Returns the record of the move that has closed `cluster`. Reading it needs root and a quorum, and etcd has none.

@@ -103,10 +103,23 @@ pub fn for_each_change(
     status.finish_and_clear();
     coverage.gaps.extend(missing_start);
     // Revision 1 is the empty store, which has no changes.
-    for gap in gaps?
+    let restores = reader.with(async |timeline| timeline.restores().await)?;
+    for mut gap in gaps?
         .into_iter()
         .filter(|gap| gap.end > 2 && gap.start <= last_revision)
     {
+        for record in &restores {
+            if record.replaced_revision + 1 == gap.start {
+                let time = timestamp::format(record.time_ms);
+                coverage
+                    .gaps
+                    .push(format!("the changes of the restore at {time} are not listed"));
+                gap.start = record.revision + 1;
+            }
+        }
+        if gap.is_empty() || gap.start > last_revision {
+            continue;
+        }
         let first = gap.start.max(2);
         coverage.gaps.push(match gap.end.min(last_revision.saturating_add(1)) {
             i64::MAX => format!("the archive cannot be read from revision {first} on"),

@@ -22,12 +22,15 @@ use crate::{
     },
 };
 
+/// The start of the name of a way back.
+pub const WAY_BACK_PREFIX: &str = "before-restore-";
+
 /// The flags that select a backup.
 #[derive(Clone, Debug, Args)]
 #[command(group(ArgGroup::new("backup").required(true).args(["file", "from", "empty"])))]
 #[command(group(ArgGroup::new("moment").args(["at", "revision", "log_index"]).conflicts_with_all(["file", "empty"])))]
 pub struct Selection {
-    /// A snapshot of Dipper or etcd, which may be encrypted, in gzip or in zip; - is standard input
+    /// A snapshot of Dipper or etcd, which may be encrypted, in gzip or in zip; - is standard input. Or a way back
     file: Option<PathBuf>,
     #[command(flatten)]
     pub location: Location,
@@ -46,7 +49,7 @@ pub struct Selection {
     /// Accept a file without a checksum, such as a stopped etcd's member/snap/db
     #[arg(long, requires = "file")]
     skip_hash_check: bool,
-    /// Directory for a temporary copy of the backup's data [default: the system's temporary directory]
+    /// Directory for temporary copies of the backup's and the cluster's data [default: the system's temporary directory]
     #[arg(long, value_name = "DIR")]
     pub scratch_dir: Option<PathBuf>,
 }
@@ -59,6 +62,8 @@ pub struct Backup {
     pub origin: Origin,
     /// The time of the state, as the end of a sentence, or empty.
     pub time: String,
+    /// That Unix time in milliseconds, or 0.
+    pub time_ms: u64,
     /// The highest revision in the file, or in any timeline of the archive.
     pub highest_revision: i64,
     /// The users at the end of the archive, if they were requested and the state is an earlier one.
@@ -75,8 +80,21 @@ pub struct Purpose {
 }
 
 impl Selection {
-    /// Fails for a malformed time.
-    pub fn check(&self) -> Result<(), Failure> {
+    /// Takes a directory in place of a file for an archive. Fails for a malformed time, and for an unfinished way back.
+    pub fn check(&mut self) -> Result<(), Failure> {
+        if let Some(directory) = self.file.take_if(|path| path.is_dir()) {
+            self.location.from = Some(directory.to_string_lossy().into_owned());
+        }
+        let name = self
+            .location
+            .from
+            .as_deref()
+            .and_then(|from| Path::new(from).file_name()?.to_str());
+        if name.is_some_and(|name| name.starts_with(WAY_BACK_PREFIX) && name.strip_suffix(".part").is_some()) {
+            let text =
+                "this way back is incomplete: its restore is still preparing, or has stopped and changed nothing";
+            return Err(Failure::new(Exit::Error, text));
+        }
         self.until().map(drop)
     }
 
@@ -114,6 +132,7 @@ impl Selection {
             arguments: "--empty".to_owned(),
             origin: Origin::default(),
             time: String::new(),
+            time_ms: 0,
             highest_revision: 0,
             latest_users: None,
         })
@@ -145,13 +164,14 @@ impl Selection {
         let state = Scratch::of_snapshot(file, Some(&scratch))?;
         let metadata = path.metadata().ok().filter(std::fs::Metadata::is_file);
         let modified = metadata.and_then(|file| file.modified().ok()?.duration_since(UNIX_EPOCH).ok());
-        let modified = modified.map(|time| timestamp::format(time.as_millis() as u64));
+        let time_ms = modified.map(|time| time.as_millis() as u64);
         Ok(Backup {
             highest_revision: state.view().revision(),
             state,
             arguments,
             origin: Origin::of_file(file, cluster)?,
-            time: modified.map_or_default(|time| format!(", in a file of {time}")),
+            time: time_ms.map_or_default(|ms| format!(", in a file of {}", timestamp::format(ms))),
+            time_ms: time_ms.unwrap_or(0),
             latest_users: None,
         })
     }
@@ -186,6 +206,7 @@ impl Selection {
             arguments: archive_arguments(&self.location, reader, &moment)?,
             origin: reader.with(async |timeline| Origin::of_timeline(timeline, &purpose.cluster).await)?,
             time: format!(" of {}", timestamp::format(target.time_ms)),
+            time_ms: target.time_ms,
             highest_revision: archived.fold(state.view().revision(), i64::max),
             latest_users,
             state,
@@ -210,7 +231,7 @@ impl Selection {
 }
 
 /// Returns the arguments of `restore` for the `moment` in the timeline of `reader`.
-pub fn archive_arguments(location: &Location, reader: &Reader, moment: &str) -> Result<String, Failure> {
+fn archive_arguments(location: &Location, reader: &Reader, moment: &str) -> Result<String, Failure> {
     let from = location.from.as_deref().unwrap_or_default();
     let from = if from.contains(":/") {
         quote(from)

@@ -19,7 +19,7 @@ const PAGE_KEYS: i64 = 100;
 pub struct SecretKeys(BTreeMap<Option<String>, u64>);
 
 impl SecretKeys {
-    pub fn of(backup: &View<RocksEngine>) -> Self {
+    pub fn of(state: &View<RocksEngine>) -> Self {
         let mut found = Self::default();
         for folder in FOLDERS {
             let mut request = RangeRequest {
@@ -29,7 +29,7 @@ impl SecretKeys {
                 ..RangeRequest::default()
             };
             // The read fails only if the folder has moved to another cluster.
-            while let Ok(page) = backup.range(&request)
+            while let Ok(page) = state.range(&request)
                 && let Some(last) = page.kvs.last()
             {
                 request.key = [&last.key[..], &[0]].concat().into();
@@ -42,7 +42,7 @@ impl SecretKeys {
     }
 
     /// Counts `pair` if it is a Secret.
-    pub fn add(&mut self, pair: &KeyValue) {
+    fn add(&mut self, pair: &KeyValue) {
         if FOLDERS.iter().any(|folder| pair.key.starts_with(folder.as_bytes())) {
             *self.0.entry(encryption_key(&pair.value)).or_default() += 1;
         }

@@ -11,7 +11,10 @@ use proto::{
     etcdserverpb::{self as etcd, alarm_request::AlarmAction, request_op},
     follow::{MoveChangesRequest, MoveStatusRequest},
     history::{KeyHistoryRequest, RangeHistoryRequest},
-    node::{MoveStep, PrefixMove, RaiseRevision, RestoreStep, move_step, raise_revision::Cause, restore_step},
+    node::{
+        MoveStep, PrefixMove, RaiseRevision, RestoreStep, RestoredBackup, move_step, raise_revision::Cause,
+        restore_step,
+    },
     operations::operation,
     recovery::{RecoverRequest, recover_request::Step},
     restore::RestoreStatusRequest,
@@ -115,7 +118,7 @@ fn describe(rpc: Rpc, message: Bytes, has_succeeded: bool) -> Result<Fields, Dec
         // The name of a login is the line's user, and each request on a stream has its own line.
         Authenticate | Watch | LeaseKeepAlive | Stream => none();
         AuthEnable | AuthDisable | AuthStatus | UserList | RoleList | LeaseLeases => none();
-        Status | MemberList | ZoneList | Look | Top | RevisionAt | ListMoved => none();
+        Status | MemberList | ZoneList | Look | Top | RevisionAt | ListMoved | ListRestores => none();
         Snapshot | Defragment | Hash | HashKV | Downgrade => none();
     })
 }
@@ -298,9 +301,28 @@ fn restore_step(request: &RestoreStep) -> Fields {
         Some(restore_step::Step::Clear(_)) => step("clear"),
         Some(restore_step::Step::Load(load)) => step("load").raw("count", load.keys.len()),
         Some(restore_step::Step::Users(_)) => step("users"),
-        Some(restore_step::Step::Open(_)) => step("open"),
+        Some(restore_step::Step::Open(open)) => with_backup(step("open"), open.backup),
         Some(restore_step::Step::Abandon(_)) => step("abandon"),
+        Some(restore_step::Step::Prepare(_)) => step("prepare"),
+        Some(restore_step::Step::Stage(stage)) => {
+            step("stage").raw("count", stage.chunk.as_ref().map_or(0, |chunk| chunk.changes.len()))
+        }
+        Some(restore_step::Step::Commit(commit)) => {
+            with_backup(step("commit"), commit.backup).text("way_back", &commit.way_back)
+        }
+        Some(restore_step::Step::Swap(_)) => step("swap"),
+        Some(restore_step::Step::Finish(_)) => step("finish"),
         None => Fields::default(),
+    }
+}
+
+/// Adds what identifies the content of a restore, because its file may be overwritten later.
+fn with_backup(fields: Fields, backup: Option<RestoredBackup>) -> Fields {
+    match backup {
+        Some(backup) => fields
+            .raw("backup_revision", backup.revision)
+            .raw("backup_time_ms", backup.time_ms),
+        None => fields,
     }
 }
 

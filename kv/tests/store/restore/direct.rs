@@ -1,100 +1,27 @@
-//! A restore into a running store: its result, its refusals, and members that crash or batch differently.
+//! The restore that clears its store, and loads whole records.
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use kv::{
-    HistoryHold, LeaseChange, LogEntry, MemoryEngine, PrevKv, Response, Store, StoreOptions, View,
-    backup::{Export, Gap, Loads},
+    PrevKv, StoreOptions,
+    backup::{Export, Gap, LeasePolicy, Loads},
     engine::{Engine, Family, Rows},
-};
-use proptest::{
-    prelude::Rng as _,
-    test_runner::{RngAlgorithm, TestRng},
 };
 use proto::{
     Error, KeyRange,
     authpb::User,
-    etcdserverpb::{CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, PutRequest, RangeRequest},
-    mvccpb::KeyValue,
     node::{
-        Command, CommandBatch, EnableAuth, LeaseExpire, Membership, MoveStep, PrefixMove, RestoreClear, RestoreClose,
-        RestoreLoad, RestoreOpen, RestoreStep, RestoreUsers, command::Op, move_step, restore::Phase,
-        restore_step::Step,
+        EnableAuth, LeaseExpire, MoveStep, PrefixMove, RestoreClear, RestoreLoad, RestoreOpen, RestoreUsers,
+        command::Op, move_step, restore::Phase, restore_step::Step,
     },
 };
 
-use crate::{compressed, properties::Recorder, transfers};
+use super::{Dice, LARGE_BYTES, Leader, assert_members_agree, close, contents, grant, op, open, put, range, with};
+use crate::transfers;
 
 const RAISED: i64 = 1_000_000_000;
-const LARGE_BYTES: usize = 9_000;
-
-/// A store and its log.
-struct Leader {
-    store: Store<MemoryEngine>,
-    log: Vec<LogEntry>,
-    lease_changes: Vec<LeaseChange>,
-}
-
-fn open<E: Engine>(engine: E, options: StoreOptions) -> Store<E> {
-    let mut store = Store::open(engine, options);
-    store.hold_history(&HistoryHold::new(1 << 30));
-    if store.is_empty() {
-        store.bootstrap(Membership {
-            version: proto::CLUSTER_VERSION,
-            ..Membership::default()
-        });
-    }
-    store
-}
 
 impl Leader {
-    fn new() -> Self {
-        Self {
-            store: open(MemoryEngine::new(), StoreOptions::default()),
-            log: Vec::new(),
-            lease_changes: Vec::new(),
-        }
-    }
-
-    fn apply_all(&mut self, ops: Vec<Op>) -> Vec<Result<Response, Error>> {
-        let command = |op| Command {
-            user: "root".into(),
-            auth_revision: u64::MAX - 1,
-            ..Command::from(op)
-        };
-        let entry = LogEntry {
-            index: self.log.len() as u64 + 1,
-            term: 1,
-            data: compressed(CommandBatch {
-                version: proto::COMMAND_VERSION,
-                commands: ops.into_iter().map(command).collect(),
-                ..CommandBatch::default()
-            }),
-            changes_members: false,
-        };
-        let outcome = self.store.apply(std::slice::from_ref(&entry)).remove(0);
-        self.log.push(entry);
-        self.lease_changes.extend(outcome.lease_changes);
-        outcome.results
-    }
-
-    fn apply(&mut self, op: Op) -> Result<Response, Error> {
-        self.apply_all(vec![op]).remove(0)
-    }
-
-    fn step(&mut self, id: u64, step: Step) -> Result<Response, Error> {
-        self.apply(op(id, step))
-    }
-
-    fn phase(&self) -> Phase {
-        self.store.membership().restore.as_ref().unwrap().phase()
-    }
-
-    fn close(&mut self, id: u64) {
-        self.step(id, close(id - 1)).unwrap();
-    }
-
     fn clear(&mut self, id: u64) {
         let step = clear(id as i64 * RAISED);
         while self.phase() != Phase::Loading {
@@ -102,28 +29,30 @@ impl Leader {
         }
     }
 
-    /// Returns the loads of `backup` for the store as it is now, and the step that opens it.
+    /// Returns the loads of `backup` for a store whose keys are not kept, and the step that opens it.
     fn plan(&self, backup: &Leader) -> (Vec<RestoreLoad>, RestoreOpen) {
+        steps_of(self.loads_of(backup, LeasePolicy::default()))
+    }
+
+    pub(super) fn loads_of(&self, backup: &Leader, policy: LeasePolicy) -> Loads<kv::MemoryEngine> {
         let view = self.store.view();
-        let mut next_id = 1_000 * self.log.len() as u64;
-        let random = || {
-            next_id += 2;
-            next_id
-        };
-        let mut loads = Loads::new(
+        let seed = self.log.len() as u64;
+        Loads::into_empty(
             backup.store.view(),
-            &view.lease_digests(0),
+            &view.lease_page(0),
             view.moved().table(),
-            random,
-        );
-        let mut steps: Vec<_> = std::iter::from_fn(|| loads.next_leases()).collect();
-        steps.extend(std::iter::from_fn(|| loads.next_keys()));
-        (steps, loads.into_open())
+            policy,
+            seed,
+        )
     }
 
     fn restore(&mut self, id: u64, backup: &Leader) {
+        self.load(id, self.loads_of(backup, LeasePolicy::default()));
+    }
+
+    pub(super) fn load(&mut self, id: u64, loads: Loads<kv::MemoryEngine>) {
         self.close(id);
-        let (loads, open) = self.plan(backup);
+        let (loads, open) = steps_of(loads);
         self.clear(id);
         for load in loads {
             self.step(id, Step::Load(load)).unwrap();
@@ -132,16 +61,10 @@ impl Leader {
     }
 }
 
-fn op(id: u64, step: Step) -> Op {
-    let step = Some(step);
-    Op::RestoreStep(RestoreStep { id, step })
-}
-
-fn close(previous_id: u64) -> Step {
-    Step::Close(RestoreClose {
-        previous_id,
-        ..RestoreClose::default()
-    })
+fn steps_of(mut loads: Loads<kv::MemoryEngine>) -> (Vec<RestoreLoad>, RestoreOpen) {
+    let mut steps: Vec<_> = std::iter::from_fn(|| loads.next_leases()).collect();
+    steps.extend(std::iter::from_fn(|| loads.next_keys()));
+    (steps, loads.into_open())
 }
 
 fn clear(revision: i64) -> Step {
@@ -151,106 +74,10 @@ fn clear(revision: i64) -> Step {
     })
 }
 
-fn put(key: &str, value: impl Into<Bytes>, lease: i64) -> Op {
-    Op::Put(PutRequest {
-        key: key.to_owned().into(),
-        value: value.into(),
-        lease,
-        ..PutRequest::default()
-    })
-}
-
-fn grant(id: i64) -> Op {
-    Op::LeaseGrant(LeaseGrantRequest { id, ttl: 60 + id })
-}
-
-fn with(ops: Vec<Op>) -> Leader {
-    let mut leader = Leader::new();
-    for op in ops {
-        leader.apply(op).unwrap();
-    }
-    leader
-}
-
-fn range(from: &str, to: &str) -> RangeRequest {
-    RangeRequest {
-        key: from.to_owned().into(),
-        range_end: to.to_owned().into(),
-        ..RangeRequest::default()
-    }
-}
-
-/// Returns all keys, with the TTL and the keys of each lease in place of its ID.
-fn contents<E: Engine>(view: &View<E>) -> Vec<(KeyValue, Vec<Bytes>)> {
-    let kvs = view.range(&range("\0", "\0")).unwrap().kvs.into_iter();
-    kvs.map(|kv| {
-        let peers = view.lease_keys(kv.lease);
-        let lease = view.lease(kv.lease).map_or(0, |lease| lease.ttl);
-        (KeyValue { lease, ..kv }, peers)
-    })
-    .collect()
-}
-
-struct Dice(TestRng);
-
-impl Dice {
-    fn below(&mut self, end: usize) -> usize {
-        self.0.next_u64() as usize % end
-    }
-
-    /// Returns a write. Large values have one length, so those of two histories collide in `val`.
-    fn write(&mut self, revision: i64) -> Op {
-        let key = format!("{:02}", self.below(25));
-        match self.below(12) {
-            0 => grant(1 + self.below(3) as i64),
-            1 => Op::DeleteRange(DeleteRangeRequest {
-                key: key.into(),
-                ..DeleteRangeRequest::default()
-            }),
-            2 => Op::Compact(CompactionRequest {
-                revision,
-                physical: false,
-            }),
-            3..7 => put(&key, vec![self.below(256) as u8; LARGE_BYTES], 0),
-            _ => put(&key, key.repeat(self.below(4)), self.below(4) as i64),
-        }
-    }
-
-    fn write_some(&mut self, leader: &mut Leader) {
-        for _ in 0..self.below(60) {
-            // Some writes name a lease or a revision that does not exist.
-            drop(leader.apply(self.write(leader.store.view().revision())));
-        }
-    }
-}
-
-/// Checks everything that a member derives locally.
-fn assert_consistent<E: Engine>(store: &Store<E>) {
-    let view = store.view();
-    assert!(view.verify_rows(|| {}));
-    if view.membership().recorded_custody().is_partial() {
-        return assert_eq!(view.range(&range("00", "")), Err(Error::NoLeader));
-    }
-    for (from, to) in [("00", "12"), ("05", "20"), ("12", "99")] {
-        let kvs = view.range(&range(from, to)).unwrap().kvs;
-        let count = RangeRequest {
-            count_only: true,
-            ..range(from, to)
-        };
-        assert_eq!(view.range(&count).unwrap().count, kvs.len() as i64);
-    }
-    let all = KeyRange::new("\0".into(), "\0".into());
-    let events = view.events(&all, view.compact_revision().max(1), usize::MAX, PrevKv::With);
-    assert!(events.is_ok());
-}
-
 #[test]
 fn restored_state_equals_the_backup_on_members_that_crash_after_any_write() {
     for seed in 0..40_u64 {
-        let mut dice = Dice(TestRng::from_seed(
-            RngAlgorithm::ChaCha,
-            &[seed.to_be_bytes(); 4].concat(),
-        ));
+        let mut dice = Dice::new(seed);
         let mut leader = Leader::new();
         for id in [2, 4] {
             let mut backup = Leader::new();
@@ -271,38 +98,9 @@ fn restored_state_equals_the_backup_on_members_that_crash_after_any_write() {
                 contents(&backup.store.view()),
                 "seed {seed}"
             );
-            assert_eq!(leader.store.view().leases_total(), backup.store.view().leases_total());
         }
         dice.write_some(&mut leader);
-        let options = StoreOptions {
-            write_bytes_max: 300,
-            ..StoreOptions::default().shrunk(seed)
-        };
-        let recorder = Recorder::default();
-        let mut member = open(recorder.clone(), options);
-        let mut rest = &leader.log[..];
-        while !rest.is_empty() {
-            let batch = rest.split_off(..rest.len().min(1 + dice.below(12))).unwrap();
-            member.apply(batch);
-            if dice.below(3) == 0 {
-                member.flush();
-            }
-            assert_consistent(&member);
-        }
-        assert_eq!(member.state_hash(), leader.store.state_hash(), "seed {seed}");
-        let images = std::mem::take(&mut *recorder.images.lock().unwrap());
-        for image in images {
-            let mut member = open(image, options);
-            assert_consistent(&member);
-            if member.membership().unfinished_restore().is_none() && dice.below(10) > 0 {
-                continue;
-            }
-            member.apply(&leader.log[member.applied().index as usize..]);
-            while member.sweep() {}
-            assert_consistent(&member);
-            assert_eq!(member.state_hash(), leader.store.state_hash(), "seed {seed}");
-            assert_eq!(contents(&member.view()), contents(&leader.store.view()), "seed {seed}");
-        }
+        assert_members_agree(&leader, &mut dice, seed);
     }
 }
 
@@ -358,57 +156,6 @@ fn no_client_sees_a_partial_state_or_continues_across_the_restore() {
     assert_eq!(seen, [(RAISED + 1, "1".into())]);
     // A read that began earlier still gets the old state.
     assert_eq!(before.range(&range("a", "z")).unwrap().count, 1);
-}
-
-#[test]
-fn only_a_lease_with_the_same_records_keeps_its_id() {
-    let history = || {
-        let leases = (1..=4).map(|id| [grant(id), put(&format!("{id}"), "v", id)]);
-        with(leases.flatten().collect())
-    };
-    let mut leader = history();
-    let changes = [
-        put("2", "changed", 2),
-        put("lock", "taken since", 3),
-        put("4", "released", 0),
-        grant(5),
-    ];
-    leader.apply_all(changes.into());
-    leader.lease_changes.clear();
-    leader.restore(1, &history());
-    let ended = leader.lease_changes.iter().filter_map(|change| match change {
-        LeaseChange::Revoked { id } => Some(*id),
-        _ => None,
-    });
-    assert_eq!(ended.collect::<Vec<_>>(), [2, 3, 4, 5]);
-    let view = leader.store.view();
-    let kvs = view.range(&range("1", "z")).unwrap().kvs;
-    let is_kept: Vec<bool> = kvs.iter().map(|kv| (1..=5).contains(&kv.lease)).collect();
-    assert_eq!(is_kept, [true, false, false, false]);
-    assert_eq!(contents(&view), contents(&history().store.view()));
-}
-
-#[test]
-fn holder_loses_its_lease_if_an_earlier_holder_returns() {
-    let history = || {
-        let places = [("first/1", 1), ("first/2", 2), ("other/3", 3)];
-        with(
-            places
-                .into_iter()
-                .flat_map(|(key, id)| [grant(id), put(key, "", id)])
-                .collect(),
-        )
-    };
-    let mut leader = history();
-    let resign = DeleteRangeRequest {
-        key: "first/1".into(),
-        ..DeleteRangeRequest::default()
-    };
-    leader.apply(Op::DeleteRange(resign)).unwrap();
-    leader.restore(1, &history());
-    let view = leader.store.view();
-    assert_eq!([1, 2, 3].map(|id| view.lease(id).is_some()), [false, false, true]);
-    assert_eq!(contents(&view), contents(&history().store.view()));
 }
 
 #[test]
@@ -477,7 +224,12 @@ fn moved_prefix_stays_moved() {
         let step = Some(step(moved.clone()));
         Op::MoveStep(MoveStep { step })
     };
-    let backup = with(vec![grant(1), put("pods/a", "1", 1), put("z", "1", 1)]);
+    let backup = with(vec![
+        grant(1),
+        put("pods/a", "1", 0),
+        put("pods/leased", "1", 1),
+        put("z", "1", 1),
+    ]);
     for (last, keys) in [
         (step(move_step::Step::Finish), 2),
         (step(move_step::Step::RemoveCopy), 1),
