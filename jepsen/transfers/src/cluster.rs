@@ -232,6 +232,7 @@ impl Cluster {
             is_supported: true,
             restore: membership.restore.clone(),
             staging: membership.staging.clone(),
+            restores: membership.restores.clone(),
             follows: membership.follows,
             moves: Some(view.moved().table().clone()),
             leases_total: view.leases_total() as u64,

@@ -27,9 +27,9 @@ pub fn run(world: &mut World) -> Result<(), Broken> {
     world.note("repair", format_args!(""));
     world.fault_factor = 0;
     world.late.clear();
+    await_restores(world)?;
     world.now_ms += LEASE_GRACE.as_millis() as u64;
     world.pass_time()?;
-    await_restores(world)?;
     for round in 0..ROUNDS {
         for at in 0..3 {
             for group in [None, Some(0), Some(1)] {

@@ -4,8 +4,11 @@
 use std::time::Duration;
 
 use kv::backup::{LeasePolicy, Loads, Summary};
-use proto::node::{Custody, RestoreStep, command::Op, restore_step::Step};
-use transfer::restore::plan::{Action, Planner, Request, Route, obstacle};
+use proto::{
+    etcdserverpb::RangeRequest,
+    node::{Custody, RestoreStep, command::Op, restore_step::Step},
+};
+use transfer::restore::plan::{Action, Planner, Request, Route, continues, obstacle};
 
 use crate::{
     cluster::State,
@@ -44,11 +47,19 @@ impl World {
         let route = Route::of(&status, false);
         let leases = LeasePolicy::default();
         let summary = Summary::of(&backup, (route != Route::Empty).then_some(&view), leases, || {});
+        let count = RangeRequest {
+            key: "\0".into(),
+            range_end: "\0".into(),
+            revision: backup.revision(),
+            count_only: true,
+            ..RangeRequest::default()
+        };
+        let keys_then = view.range(&count).ok().map(|range| range.count.unsigned_abs());
         let request = Request {
             leases,
             lock_wait: Duration::from_secs(6),
             seen_revision: backup.revision(),
-            is_other_history: summary.has_other_history || writer != at,
+            is_other_history: writer != at || !continues(&status, &backup, &summary, keys_then),
             ..Request::default()
         };
         let id = self.serial();

@@ -133,6 +133,14 @@ impl Rules {
         }
     }
 
+    /// Records that the cluster `at` has opened with another cluster's history, so its address no longer stands for the
+    /// datasets that it had lost.
+    pub fn repurpose(&mut self, at: usize) {
+        for dataset in &mut self.datasets {
+            dataset.heir.take_if(|heir| *heir == at);
+        }
+    }
+
     /// Records that a restore begins to replace the state of the cluster `at`, which it has saved as `way_back`.
     pub fn replace(&mut self, at: usize, way_back: Option<&State>) -> Result<(), Broken> {
         let mut intact = Vec::new();
@@ -183,7 +191,11 @@ impl Rules {
                     // No evidence survives if the lost cluster had raised its own revision.
                     let is_shown = dataset.is_restored_in_place || dataset.highest_revision < backup.revision() + BUMP;
                     if is_shown && view.revision() < dataset.highest_revision {
-                        return Err(format!("cluster {at} will repeat the revisions of dataset {number}"));
+                        return Err(format!(
+                            "cluster {at} will repeat the revisions of dataset {number} up to {}, after a backup at {}",
+                            dataset.highest_revision,
+                            backup.revision()
+                        ));
                     }
                     dataset.take_over(at, &view, group);
                 }

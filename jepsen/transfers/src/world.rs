@@ -288,6 +288,9 @@ impl World {
         let before = self.clusters[at].view();
         let result = self.clusters[at].apply(op, self.now_ms);
         let is_opened = before.custody() == Custody::Standby && self.clusters[at].view().custody() == Custody::Open;
+        if is_opened {
+            self.rules.repurpose(at);
+        }
         if let Some(etcd) = cause.other.filter(|other| is_opened && self.clusters[*other].is_etcd) {
             // The operator stops a closed etcd within the grace period.
             let delay_ms = self.rng.below(LEASE_GRACE.as_millis() as u64);

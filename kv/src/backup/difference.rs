@@ -229,8 +229,8 @@ impl<E: Engine> Difference<E> {
 
     /// Returns the ID that a lease of the backup has afterwards. etcd's files can hold keys whose lease no longer exists.
     fn restored_lease(&self, id: i64) -> i64 {
-        let kept = self.leases.contains_key(&id).then_some(id);
-        kept.or(self.new_ids.get(&id).copied()).unwrap_or(0)
+        let kept = self.rules.backup.lease(id).map(|_| id);
+        self.new_ids.get(&id).copied().or(kept).unwrap_or(0)
     }
 
     fn rename_taken_leases(&mut self) {

@@ -6,6 +6,7 @@
 //! | in the cluster | in the backup | result |
 //! |---|---|---|
 //! | transient | absent, or with a lease | the cluster's |
+//! | data | with a short lease that the cluster still has, and no lock | the backup's |
 //! | data, or absent | transient | absent |
 //! | any other pair | | the backup's |
 //!
@@ -24,7 +25,7 @@ use crate::{
     },
     history::values,
     mutants,
-    read::view::View,
+    read::view::{LeaseRow, View},
 };
 
 /// The operator's choices for leases.
@@ -114,11 +115,22 @@ impl<E: Engine> Rules<E> {
             && !mutants::is("restore-frees-locks");
         if is_kept || self.kept.contains(&pair.key) {
             Source::Cluster
-        } else if is_transient(&pair.saved, &self.backup) {
+        } else if is_transient(&pair.saved, &self.backup) && !self.returns_to_its_holder(pair, cluster) {
             Source::Neither
         } else {
             Source::Backup
         }
+    }
+
+    /// Returns whether the key has become data since the backup, as in an earlier restore, while its holder lives on. That
+    /// has no reason to write it again.
+    fn returns_to_its_holder(&self, pair: &Pair, cluster: Option<&View<E>>) -> bool {
+        let (Some(saved), Some(_), Some(cluster)) = (&pair.saved, &pair.present, cluster) else {
+            return false;
+        };
+        let is_alive =
+            |lease: LeaseRow| cluster.lease(saved.lease) == Some(lease) && !is_taken(cluster, lease.id, lease.ttl);
+        !is_lock(&pair.key, saved.lease) && self.backup.lease(saved.lease).is_some_and(is_alive)
     }
 
     /// Returns whether a cluster without a state gets the backup's transient `key` with `lease`. A lock's holder may still

@@ -58,6 +58,8 @@ pub struct Summary {
     pub leases: u64,
     /// Whether the cluster has a key from before the backup that the backup lacks. The two then have different histories.
     pub has_other_history: bool,
+    /// Whether both have a key that was created at the same revision.
+    pub has_common_key: bool,
 }
 
 impl Summary {
@@ -107,6 +109,8 @@ impl Summary {
         };
         let is_earlier = |present: &StoredRecord| present.modified.main <= rules.backup.revision();
         self.has_other_history |= is_different && present.as_ref().is_some_and(is_earlier);
+        let created = [saved, present].map(|record| record.as_ref().map(|record| record.create_revision));
+        self.has_common_key |= created[0] == created[1];
         let (tally, wanted) = match (rules.source(pair, cluster), saved, present) {
             (Source::Cluster, ..) => return self.kept.add(key),
             (Source::Neither, Some(saved), None) if cluster.is_none() && rules.is_loaded_anyway(key, saved.lease) => {

@@ -173,9 +173,11 @@ impl Head {
         })
     }
 
-    /// Returns the number at which a new span starts. It skips one number to mark the gap.
+    /// Returns the number at which a new span starts. It skips one number to mark the gap, unless it replaces a span that
+    /// has no object. Two skipped numbers would look like lost objects.
     pub fn span_number(&self) -> u64 {
-        (self.next + u64::from(!self.is_empty())).max(self.last_snapshot.map_or(0, |name| name.number))
+        let skips = !self.is_empty() && !self.is_span_unrecorded();
+        (self.next + u64::from(skips)).max(self.last_snapshot.map_or(0, |name| name.number))
     }
 
     /// Returns a snapshot with which an earlier leader began the new span, but which no object continues yet.

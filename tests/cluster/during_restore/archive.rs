@@ -144,5 +144,8 @@ fn archive_has_the_last_write_before_a_staged_restore_and_no_state_within_it() {
         assert_eq!(site.run(0, &read(revision)).lines().next(), Some(value));
     }
     site.assert_fails(0, &read(record.replaced_revision + 1), "gap");
+    site.run(0, "put key later");
+    let history = site.assert_fails(0, &format!("history key --from {archive}"), "+ later");
+    assert!(!history.contains("- replaced"), "{history}");
     site.assert_fails(0, &format!("get key --at {swapping} --from {archive}"), "gap");
 }

@@ -312,6 +312,7 @@ impl Search {
         let mut all: VecDeque<_> = older.into_iter().map(|(change, _)| change).collect();
         if self.retention.live().is_some() && self.is_compacted(coverage.last_revision + 1).await? {
             coverage.gaps.push(gap_after(coverage.last_revision));
+            coverage.gap_starts.push(coverage.last_revision + 1);
         }
         let newest_archived = all.back().map_or(0, |change| current_kv(change).mod_revision);
         all.extend(
@@ -319,8 +320,16 @@ impl Search {
                 .drain(..)
                 .filter(|change| current_kv(change).mod_revision > newest_archived),
         );
-        let mut previous = None;
+        let mut previous: Option<proto::mvccpb::KeyValue> = None;
         for change in &mut all {
+            // The key may have changed in a gap, as it does in a restore.
+            let revision = current_kv(change).mod_revision;
+            previous.take_if(|kv| {
+                coverage
+                    .gap_starts
+                    .iter()
+                    .any(|gap| (kv.mod_revision..revision).contains(gap))
+            });
             let current = (!is_delete(change)).then(|| current_kv(change));
             if let Some(event) = change.event.as_mut().filter(|event| event.prev_kv.is_none()) {
                 event.prev_kv = previous;

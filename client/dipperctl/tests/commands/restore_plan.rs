@@ -7,7 +7,7 @@ use testkit::{copies::add_lease_and_user, files::files_below};
 use super::{
     archive::await_revision,
     members::{dipperctl, refusal, wait_for_async},
-    restore::{Site, go_back},
+    restore::{STEP, Site, go_back},
 };
 
 /// Returns a cluster that writes to the archive in `directory`, and the archive's location.
@@ -209,4 +209,48 @@ async fn way_back_is_encrypted_like_the_backups() {
     site.state(0)
         .without_numbering()
         .assert_copies(&before.without_numbering());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revision_rises_by_a_step_only_if_the_cluster_may_have_been_wiped() {
+    let mut site = Site::start(1, &[]);
+    site.client.put("saved", "v").await.unwrap();
+    let backup = site.save("backup.db");
+    site.client.delete("saved").await.unwrap();
+    let output = site.restore(dipperctl, &[&backup]);
+    go_back(&site, &output);
+    assert_eq!(site.state(0).revision, 3 + 2 * 3);
+
+    // The same flags give the same IDs, and no key is left from before the backup's revision.
+    site.cluster.kill(0);
+    fs::remove_dir_all(&site.cluster.member(0).data_dir).unwrap();
+    site.cluster.start_all();
+    for _ in 0..3 {
+        site.client.put("new", "v").await.unwrap();
+    }
+    site.call(dipperctl, &["compaction", "4"]);
+    site.restore(dipperctl, &[&backup]);
+    assert!(site.state(0).revision > STEP);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_cluster_enables_authentication_for_a_time_before_the_archive_has() {
+    let directory = tempfile::tempdir().unwrap();
+    let (lost, archive) = archiving(directory.path(), &[]);
+    lost.client.put("limit", "early").await.unwrap();
+    for line in [
+        "user add root:secret",
+        "auth enable",
+        "--user=root:secret put limit late",
+    ] {
+        lost.call(dipperctl, &Vec::from_iter(line.split(' ')));
+    }
+    await_revision(&archive, 3);
+    let new = Site::start(1, &[]);
+    new.restore(dipperctl, &["--from", &archive, "--revision=2"]);
+    assert!(new.restore(refusal, &["--from", &archive]).contains("--user"));
+    assert_eq!(
+        new.call(dipperctl, &["--user=root:secret", "get", "limit"]),
+        "limit\nearly\n"
+    );
 }

@@ -177,6 +177,8 @@ pub(super) fn give_up(
                 || arrival.is_some_and(|arrival| is_complete_copy(arrival, moved, source)));
         match arrival {
             _ if is_waiting && is_confirmed => return Err(Refusal::Confirmed(Box::new(moved.clone()))),
+            // A destination that a move has closed cannot delete its copy.
+            Some(_) if destination.custody == Custody::Moved => return Err(Refusal::MovedOn(destination.moved_to())),
             // A request to open the destination may still arrive. It fails once the copy is gone.
             Some(arrival) if !is_confirmed => return Ok(remove(arrival).then(Stage::Fenced(vec![moved.id]))),
             None if is_waiting && !matches!(stage, Stage::Fenced(_)) => {

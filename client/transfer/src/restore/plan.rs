@@ -12,7 +12,7 @@ use std::{sync::Arc, time::Duration};
 use host::snapshots::Import;
 use kv::{
     View,
-    backup::{Difference, LeasePolicy, MovesChanged},
+    backup::{Difference, LeasePolicy, MovesChanged, Summary},
     engine::Engine,
 };
 use proto::{
@@ -79,6 +79,20 @@ pub fn obstacle(status: &RestoreStatusResponse) -> Option<&'static str> {
     }
 }
 
+/// Returns whether the cluster with `status` shows that it continues the history of `backup`. Its ID and URLs do not,
+/// because they survive a wipe. `keys_then` is its number of keys at the backup's revision, if it still knows that.
+pub fn continues<E: Engine>(
+    status: &RestoreStatusResponse,
+    backup: &View<E>,
+    summary: &Summary,
+    keys_then: Option<u64>,
+) -> bool {
+    // That restore has made the same decision.
+    let is_restored_since = status.restores.iter().any(|record| record.revision > backup.revision());
+    !summary.has_other_history
+        && (summary.has_common_key || is_restored_since || keys_then == Some(backup.keys_total()))
+}
+
 /// The operator's request, with what the checks have found.
 #[derive(Clone, Debug, Default)]
 pub struct Request {
@@ -90,7 +104,7 @@ pub struct Request {
     pub lock_wait: Duration,
     /// The highest revision that the backup, an archive or the operator has shown.
     pub seen_revision: i64,
-    /// Whether the backup is known to be from another history than the cluster's.
+    /// Whether the backup may be from another history than the cluster's.
     pub is_other_history: bool,
     pub takes_users: bool,
     pub users: RestoreUsers,

@@ -67,6 +67,7 @@ impl Staged<'_> {
         let committed_at = Instant::now();
         let enables_auth = prepared.commit.enable_auth.is_some();
         restoring.last_step(Step::Commit(prepared.commit), enables_auth).await?;
+        report::note("Replacing the keys. The cluster finishes that even if this command stops");
         let revision = await_opening(restoring, enables_auth).await?;
         Ok(Restored {
             revision: revision.unwrap_or(prepared.final_revision),

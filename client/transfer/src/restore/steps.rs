@@ -74,12 +74,15 @@ pub async fn status(client: &Client) -> Result<RestoreStatusResponse, Failure> {
              `dipperctl doctor` shows the member that it waits for",
         ),
         Ok(None) => unsupported(
-            "this cluster cannot load a backup while it runs: that needs Dipper 0.7 or later on all members. Upgrade \
-             it, or use `dipperctl snapshot restore`",
+            "this cluster cannot load a backup while it runs: that needs Dipper 0.7 or later on all members. If it is \
+             etcd, check --endpoints. Otherwise upgrade it, or use `dipperctl snapshot restore`",
         ),
         Err(error) if error.row() == Some(&ServerError::PermissionDenied) => {
             Err(Failure::refused(format!("{error}: this needs the root role")))
         }
+        Err(error) if error.row() == Some(&ServerError::UserEmpty) => Err(Failure::refused(format!(
+            "{error}: add --user, or the certificate of a user with the root role"
+        ))),
         Err(error) => Err(error.into()),
     }
 }

@@ -115,6 +115,25 @@ fn empty_store_gets_only_the_locks_of_short_leases_unless_all_are_kept() {
 }
 
 #[test]
+fn going_back_returns_a_key_to_its_holder_unless_that_has_expired() {
+    let history = || with(vec![grant(1, 10), put("service", "live", 1)]);
+    for (expires, expected) in [(false, &["service=live 1"][..]), (true, &[])] {
+        let mut leader = history();
+        leader.restore_staged(1, &with(vec![put("service", "static", 0)]), LeasePolicy::default());
+        assert_eq!(keys(&leader.store.view()), ["service=static 0"]);
+        let mut difference = leader.prepare(2, &history(), LeasePolicy::default());
+        leader.upload(2, &mut difference);
+        if expires {
+            leader
+                .apply(Op::LeaseExpire(LeaseExpire { term: 1, ids: vec![1] }))
+                .unwrap();
+        }
+        leader.complete(2, &mut difference);
+        assert_eq!(keys(&leader.store.view()), expected);
+    }
+}
+
+#[test]
 fn long_lease_gets_a_new_id_if_its_own_is_taken() {
     let mut leader = with(vec![grant(3, 10), put("registered", "1", 3)]);
     leader.restore_staged(1, &backup(), LeasePolicy::default());

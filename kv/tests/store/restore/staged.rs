@@ -20,13 +20,13 @@ use super::{Dice, Leader, assert_members_agree, close, contents, delete, grant, 
 
 impl Leader {
     /// Begins the restore `id`, in place of any other. Returns its first round.
-    fn prepare(&mut self, id: u64, backup: &Leader, policy: LeasePolicy) -> Difference<MemoryEngine> {
+    pub(super) fn prepare(&mut self, id: u64, backup: &Leader, policy: LeasePolicy) -> Difference<MemoryEngine> {
         let previous_id = self.store.membership().staging.as_ref().map_or(0, |staging| staging.id);
         self.step(id, prepare(previous_id)).unwrap();
         Difference::new(backup.store.view(), self.store.view(), policy, id)
     }
 
-    fn upload(&mut self, id: u64, difference: &mut Difference<MemoryEngine>) {
+    pub(super) fn upload(&mut self, id: u64, difference: &mut Difference<MemoryEngine>) {
         while let Some(chunk) = difference.next_chunk() {
             assert!(chunk.encoded_len() < 512 << 10);
             self.step(id, stage(chunk)).unwrap();
@@ -54,7 +54,12 @@ impl Leader {
     pub(super) fn restore_staged(&mut self, id: u64, backup: &Leader, policy: LeasePolicy) {
         let mut difference = self.prepare(id, backup, policy);
         self.upload(id, &mut difference);
-        let commit = self.last_round(id, &mut difference);
+        self.complete(id, &mut difference);
+    }
+
+    /// Takes all steps after the first round.
+    pub(super) fn complete(&mut self, id: u64, difference: &mut Difference<MemoryEngine>) {
+        let commit = self.last_round(id, difference);
         let last_revision = commit.revision + difference.revisions();
         self.step(id, Step::Commit(commit)).unwrap();
         self.swap_all(id);

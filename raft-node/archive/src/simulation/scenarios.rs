@@ -152,6 +152,20 @@ async fn snapshot_needed_after_an_archive_gap_is_still_taken_after_a_restart() {
 }
 
 #[tokio::test]
+async fn second_gap_before_the_first_object_of_a_span_skips_no_further_number() {
+    let mut world = started(|_| {}).await;
+    world.make_gap().await;
+    world.refuse(&[Request::Put]);
+    world.run(20, true).await;
+    assert_eq!(world.paths("/snapshots/").len(), 2);
+    world.drop_history();
+    world.refuse(&[]);
+    world.assert_recovers(120).await;
+    let objects = world.timeline().list_from(0).await.expect("the listing succeeds");
+    assert_eq!(objects.last().map(|last| last.number), Some(objects.len() as u64 + 1));
+}
+
+#[tokio::test]
 async fn deposed_leader_does_not_report_a_span_that_it_could_not_record() {
     let mut world = World::new(1, |_| {});
     world.run(1, true).await;

@@ -29,7 +29,11 @@ pub fn describe_record(record: &RestoreRecord) -> String {
             text = format!("{text} {word} {}", String::from_utf8_lossy(name));
         }
     }
-    text = format!("{text}, to revision {} of a backup", backup.revision);
+    text = match record.backup {
+        Some(backup) => format!("{text}, to revision {} of a backup", backup.revision),
+        // The command of release 0.7 does not describe it.
+        None => format!("{text}, to a backup"),
+    };
     if backup.time_ms > 0 {
         text = format!("{text} of {}", time(backup.time_ms));
     }

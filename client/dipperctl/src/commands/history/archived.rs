@@ -32,6 +32,8 @@ pub struct Coverage {
     pub latest_ms: u64,
     /// A description of each part that the archive lacks.
     pub gaps: Vec<String>,
+    /// The first revision of each such part.
+    pub gap_starts: Vec<i64>,
 }
 
 impl Coverage {
@@ -108,6 +110,7 @@ pub fn for_each_change(
         .into_iter()
         .filter(|gap| gap.end > 2 && gap.start <= last_revision)
     {
+        coverage.gap_starts.push(gap.start);
         for record in &restores {
             if record.replaced_revision + 1 == gap.start {
                 let time = timestamp::format(record.time_ms);

@@ -180,11 +180,15 @@ impl Selection {
         reader.warn_if_succeeded()?;
         let target = past::resolve(reader, self.location.from.as_deref().unwrap_or_default(), until)?;
         let state = reader.state_at(&target, self.scratch_dir.as_deref())?;
+        let mut has_users = state.view().auth().users().count() > 0;
         if purpose.needs_auth && !state.view().auth().is_enabled() {
-            reader.refuse_if_auth_follows(&target)?;
+            match reader.refuse_if_auth_follows(&target) {
+                // The latest users come with their authentication.
+                Err(_) if purpose.needs_latest_users => has_users = true,
+                checked => checked?,
+            }
         }
-        let may_revive = purpose.needs_latest_users && state.view().auth().users().count() > 0;
-        let latest_users = if may_revive {
+        let latest_users = if purpose.needs_latest_users && has_users {
             self.later_users(reader, until).map_err(|failure| {
                 let text = format!(
                     "cannot read the latest users: {}. To take those of the restored time, including any that were \

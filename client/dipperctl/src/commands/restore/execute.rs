@@ -45,9 +45,7 @@ pub async fn run(plan: Plan, client: &Client, global: &Global) -> Result<(), Fai
     let is_clearing = Cell::new(false);
     // This is printed first, because the process may be killed without a chance to print it.
     let announce = |way_back: &str| {
-        if is_staged {
-            print_note("Replacing the keys. The cluster finishes that even if this command stops");
-        } else {
+        if !is_staged {
             is_clearing.set(true);
             print_note(&format!(
                 "Replacing the keys. If this is interrupted, the cluster stays closed until you run:\n  {repeat}"

@@ -15,7 +15,7 @@ use transfer::{
     },
     restore::{
         self, Changes, WayBackTarget,
-        plan::{Request, Route},
+        plan::{Request, Route, continues},
     },
 };
 
@@ -96,7 +96,8 @@ impl Plan {
             Ok::<_, Failure>((present, summary, warnings))
         };
         let (present, summary, warnings) = during(changes.as_ref(), Box::pin(review)).await?;
-        let request = checked.request(args, &summary);
+        let is_continued = checked.is_continued(client, &summary).await;
+        let request = checked.request(args, is_continued);
         checked.print(args, &summary, &request, &warnings)?;
         let course = match (checked.way_back, present, changes) {
             (Some(way_back), Some(present), Some(changes)) => Course::Staged {
@@ -207,7 +208,18 @@ impl Checked {
         }
     }
 
-    fn request(&self, args: &Restore, summary: &Summary) -> Request {
+    /// Returns whether the cluster continues the backup's history.
+    async fn is_continued(&self, client: &Client, summary: &Summary) -> bool {
+        let backup = self.backup.state.view();
+        let mut keys_then = None;
+        if self.route == Route::Staged && !summary.has_common_key {
+            let counted = client.get("").prefix().count_only().revision(backup.revision()).await;
+            keys_then = counted.ok().map(|range| range.count.unsigned_abs());
+        }
+        self.backup.origin.is_own && continues(&self.status, &backup, summary, keys_then)
+    }
+
+    fn request(&self, args: &Restore, is_continued: bool) -> Request {
         let backup = &self.backup;
         // A cluster that was founded closed has recorded the highest revision of its archive there.
         let replaced = self.status.restore.as_ref().and_then(|restore| restore.closed_at);
@@ -221,7 +233,7 @@ impl Checked {
             leases: args.lease_policy(),
             lock_wait: args.lock_wait(),
             seen_revision: backup.highest_revision.max(self.archived).max(named.unwrap_or(0)),
-            is_other_history: summary.has_other_history || !backup.origin.is_own,
+            is_other_history: !is_continued,
             takes_users: self.users.takes_backups,
             users: self.users.changes.clone(),
             enables_auth: self.users.enables_auth,

@@ -190,16 +190,16 @@ fn write_chunk<E: Engine>(writer: &mut Writer<'_, E>, chunk: StagedChunk, change
     }
     for change in chunk.changes {
         let revision = writer.revision() + 1;
-        if change.version == 0 {
+        // A lease may have expired since the change was staged.
+        let has_expired = change.lease != 0 && !writer.registry.leases.contains_key(&change.lease);
+        if change.version == 0 || has_expired {
             writer.delete_key(&change.key);
         } else {
             let inherited = Inherited {
                 create_revision: change.create_revision.min(revision),
                 version: change.version,
             };
-            // The lease may have expired since the change was staged. A later change then overrides this one.
-            let lease = Some(change.lease).filter(|id| writer.registry.leases.contains_key(id));
-            writer.put_restored(&change.key, change.value, lease.unwrap_or(0), inherited);
+            writer.put_restored(&change.key, change.value, change.lease, inherited);
         }
         writer.end_request();
         // The delete of a missing key takes its revision too, so that the command knows the last one.
