@@ -16,12 +16,12 @@ use crate::output::{counted, print_note};
 
 /// The length at which the name of a key is cut.
 const EXAMPLE_BYTES_MAX: usize = 100;
-/// The costs of a pause, as measured with three members on one machine of 2 cores.
-const PAUSE_SECONDS_MIN: f64 = 0.3;
+/// The costs of a pause, fitted to `make bench NAME=restore` on a machine of 2 cores.
+const PAUSE_SECONDS_MIN: f64 = 0.2;
 const SECONDS_PER_CHANGE: f64 = 20e-6;
-const SECONDS_PER_STAGED_GB: f64 = 10.0;
-/// For the route that saves, clears and loads the whole store.
-const SECONDS_PER_STORED_GB: f64 = 40.0;
+const SECONDS_PER_STAGED_GB: f64 = 6.0;
+/// For the route that saves, clears and loads the whole store: twice that of release 0.7, which did not import it too.
+const SECONDS_PER_STORED_GB: f64 = 32.0;
 
 /// Prints both states.
 pub fn print_states(status: &RestoreStatusResponse, backup: &Backup) {
