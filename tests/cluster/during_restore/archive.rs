@@ -144,8 +144,15 @@ fn archive_has_the_last_write_before_a_staged_restore_and_no_state_within_it() {
         assert_eq!(site.run(0, &read(revision)).lines().next(), Some(value));
     }
     site.assert_fails(0, &read(record.replaced_revision + 1), "gap");
+    let history = site.run(0, &format!("history key --from {archive}"));
+    assert!(history.trim_end().ends_with("are not listed"), "{history}");
+
+    // After another restore, only the archive has this write.
     site.run(0, "put key later");
-    let history = site.assert_fails(0, &format!("history key --from {archive}"), "+ later");
+    await_archived(&site);
+    restore(&site, &format!("{backup} --lock-wait 0s"));
+    let history = site.run(0, &format!("history key --from {archive}"));
+    assert_contains(&history, "+ later");
     assert!(!history.contains("- replaced"), "{history}");
     site.assert_fails(0, &format!("get key --at {swapping} --from {archive}"), "gap");
 }

@@ -118,6 +118,9 @@ pub fn for_each_change(
                     .gaps
                     .push(format!("the changes of the restore at {time} are not listed"));
                 gap.start = record.revision + 1;
+                if coverage.last_revision == record.replaced_revision {
+                    coverage.last_revision = record.revision;
+                }
             }
         }
         if gap.is_empty() || gap.start > last_revision {
