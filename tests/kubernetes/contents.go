@@ -9,13 +9,15 @@ import (
 	"strings"
 
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
+	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/client-go/dynamic"
 	"k8s.io/client-go/rest"
 	"k8s.io/client-go/util/workqueue"
 )
 
-// contents is every object, whole, as a hash. Those that the API server writes by itself while nobody works are left out.
-func contents(ctx context.Context, config *rest.Config) (map[string]string, error) {
+// contents is every object, whole, as a hash. Those that the API server writes by itself while nobody works are left out,
+// and so are the ignored fields of the metadata.
+func contents(ctx context.Context, config *rest.Config, ignored ...string) (map[string]string, error) {
 	kinds, err := watchable(config)
 	if err != nil {
 		return nil, err
@@ -35,6 +37,9 @@ func contents(ctx context.Context, config *rest.Config) (map[string]string, erro
 		for _, object := range list.Items {
 			if object.GetKind() == "Lease" && object.GetLabels()["apiserver.kubernetes.io/identity"] != "" {
 				continue
+			}
+			for _, field := range ignored {
+				unstructured.RemoveNestedField(object.Object, "metadata", field)
 			}
 			text, err := json.Marshal(object.Object)
 			if err != nil {

@@ -134,7 +134,8 @@ func (t *restoreTrial) stableObjects(ctx context.Context) (map[string]string, er
 	var all map[string]string
 	err := await(ctx, equalWithin, "all resources can be listed", func(ctx context.Context) (bool, error) {
 		var err error
-		all, err = contents(ctx, t.plane.config)
+		// An object that the restore changes gets a new resource version.
+		all, err = contents(ctx, t.plane.config, "resourceVersion")
 		return err == nil, nil
 	})
 	maps.DeleteFunc(all, func(name, _ string) bool {
