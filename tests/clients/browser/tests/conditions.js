@@ -60,6 +60,9 @@ exports.corruptClusterIsNamedOnEveryPage = async ({ tab, start }) => {
   await member.put("k", "value");
   await tab.open(member, "#keys/k");
   await tab.see("Mod revision");
+  // Only a page that has loaded all its parts can be out of date.
+  await tab.seeList(["k"]);
+  await tab.seeState("Live");
   await member.call("maintenance/alarm", { action: "ACTIVATE", alarm: "CORRUPT" });
   await tab.see(/out of date.*CORRUPT alarm/);
   await tab.link("Overview").click();
@@ -87,7 +90,7 @@ exports.restoreAsksForAReload = async ({ tab, start }) => {
   await tab.seeList(["a", "b"]);
   await member.ctl("restore", "--yes", `--undo-dir=${member.directory}`, snapshot);
   await tab.see(/restored.*Reload the page/);
-  await tab.open(member, "#keys/a");
+  await tab.page.reload();
   await tab.see("saved", tab.value);
   await tab.seeList(["a"]);
   await tab.seeState("Live");
