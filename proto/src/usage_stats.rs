@@ -1,13 +1,13 @@
 //! Aggregation of request statistics ([`Asked`]) across members.
 
-use std::{collections::BTreeMap, ops::AddAssign};
+use std::{cmp::Reverse, collections::BTreeMap, net::SocketAddr, ops::AddAssign};
 
 use bytes::Bytes;
 
 use crate::usage::{Asked, Order, TopResponse};
 
 impl AddAssign<&Self> for Asked {
-    /// Adds the counters of `other` to this row. The name does not change.
+    /// Adds the counters of `other` to this row. The other fields do not change.
     fn add_assign(&mut self, other: &Self) {
         self.operations += other.operations;
         self.failures += other.failures;
@@ -44,6 +44,7 @@ impl TopResponse {
             sum.behind.append(&mut response.behind);
             sum.missing.append(&mut response.missing);
         }
+        sum.clients.iter_mut().for_each(drop_port);
         for list in sum.lists() {
             *list = by_name(std::mem::take(list), order);
             list.truncate(rows);
@@ -65,15 +66,64 @@ impl TopResponse {
     }
 }
 
-/// Merges rows with the same name and sorts them in descending `order`.
-fn by_name(rows: Vec<Asked>, order: Order) -> Vec<Asked> {
-    let mut by_name = BTreeMap::<Bytes, Asked>::new();
+/// Removes the port that a member of release 0.7 adds to the name of a loopback client.
+fn drop_port(client: &mut Asked) {
+    let name = str::from_utf8(&client.name).unwrap_or_default();
+    if let Ok(address) = name.parse::<SocketAddr>() {
+        client.name = address.ip().to_canonical().to_string().into();
+    }
+}
+
+/// Merges rows with the same name and user, and sorts them in descending `order`.
+fn by_name(mut rows: Vec<Asked>, order: Order) -> Vec<Asked> {
+    // A merged row keeps the method and the prefix of its largest part that has them.
+    rows.sort_by_key(|row| (row.method.is_empty(), Reverse(order.of(row))));
+    let mut by_name = BTreeMap::<(Bytes, Bytes), Asked>::new();
     for row in rows {
-        let sum = by_name.entry(row.name.clone()).or_default();
-        sum.name = row.name.clone();
-        *sum += &row;
+        let entry = by_name.entry((row.name.clone(), row.user.clone()));
+        entry.and_modify(|sum| *sum += &row).or_insert(row);
     }
     let mut rows: Vec<_> = by_name.into_values().collect();
-    rows.sort_by_key(|row| std::cmp::Reverse(order.of(row)));
+    rows.sort_by_key(|row| Reverse(order.of(row)));
     rows
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_are_merged_by_host_and_user_across_releases() {
+        let client = |name: &'static str, user: &'static str, method: &str, operations| Asked {
+            name: name.into(),
+            user: user.into(),
+            method: method.to_owned(),
+            operations,
+            ..Asked::default()
+        };
+        let members = [
+            vec![
+                client("127.0.0.1", "", "Range", 1),
+                client("127.0.0.1", "ann", "Txn", 4),
+            ],
+            vec![client("127.0.0.1", "", "Put", 2), client("::1", "", "Put", 1)],
+            // Release 0.7.
+            vec![
+                client("127.0.0.1:4001", "", "", 3),
+                client("[::ffff:127.0.0.1]:4002", "", "", 3),
+            ],
+        ];
+        let responses = members.into_iter().map(|clients| TopResponse {
+            clients,
+            ..TopResponse::default()
+        });
+        assert_eq!(
+            TopResponse::sum(responses, Order::Operations, 10).clients,
+            [
+                client("127.0.0.1", "", "Put", 9),
+                client("127.0.0.1", "ann", "Txn", 4),
+                client("::1", "", "Put", 1),
+            ]
+        );
+    }
 }

@@ -32,7 +32,7 @@ use crate::{
         auth, cluster, election, follow, history, kv, lease, lock, lock_queue::LockQueue, maintenance, moves, overview,
         recovery, restore, snapshot, usage, zones,
     },
-    usage::{Request as RequestUsage, client_label},
+    usage::{Request as RequestUsage, host_label},
     watch::session,
 };
 
@@ -56,7 +56,7 @@ pub(crate) fn dispatch<M: Admin>(
     Box::pin(async move {
         let Ok(reply) = response.await;
         usage.count(&RequestUsage {
-            client: &client_label(client),
+            client: &host_label(client),
             user: record.user.get().map_or(&[], |user| user),
             method: rpc.method(),
             key: record.key.get().map_or(&[], |key| key),

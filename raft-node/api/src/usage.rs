@@ -4,6 +4,8 @@
 //!   no subscriber   a request costs one atomic load
 //!   subscribers     each request is added to each subscriber's lists by client, user, method, prefix and key
 //! ```
+//! A client is a host and a user, so the many short connections of a shell loop add up in one row.
+//!
 //! When a list is full, it evicts the 50% of its rows that have the fewest operations. This bounds memory and keeps the
 //! heavy hitters.
 
@@ -17,6 +19,7 @@ use std::{
     },
 };
 
+use bytes::Bytes;
 use proto::usage::{Asked, Behind, Order, TopRequest, TopResponse};
 
 use crate::limits::{USAGE_NAME_BYTES_MAX, USAGE_ROWS_MAX};
@@ -25,12 +28,13 @@ use dipper_watch::Watchers;
 /// One unary request, or one operation on a stream.
 #[derive(Clone, Debug, Default)]
 pub struct Request<'a> {
+    /// The client's [`host_label`].
     pub client: &'a str,
     pub user: &'a [u8],
-    pub method: &'a str,
+    pub method: &'static str,
     /// The request's key, or the first key of its range or transaction. Empty for requests without a key.
     pub key: &'a [u8],
-    /// The amounts that this request adds to the statistics, such as bytes and duration. The `name` field is unused.
+    /// The amounts that this request adds to the statistics, such as bytes and duration. Only the counters are used.
     pub asked: Asked,
 }
 
@@ -43,65 +47,202 @@ fn matches_filter(filter: &TopRequest, request: &Request<'_>) -> bool {
         && request.key.starts_with(&filter.prefix)
 }
 
-/// Request totals grouped by name.
+/// Request totals grouped by name. Each row also has a `Detail`.
 #[derive(Debug, Default)]
-pub struct List(HashMap<Box<[u8]>, Asked>);
+pub struct List<Detail = ()>(HashMap<Box<[u8]>, (Totals, Detail)>);
 
-impl List {
-    fn add(&mut self, name: &[u8], asked: &Asked) {
-        let name = &name[..name.len().min(USAGE_NAME_BYTES_MAX)];
-        if let Some(known) = self.0.get_mut(name) {
-            *known += asked;
-            return;
+/// The counters of an [`Asked`], which take a quarter of its size.
+#[derive(Clone, Copy, Debug, Default)]
+struct Totals {
+    operations: u64,
+    failures: u64,
+    received_bytes: u64,
+    sent_bytes: u64,
+    micros: u64,
+}
+
+impl Totals {
+    fn add(&mut self, asked: &Asked) {
+        self.operations += asked.operations;
+        self.failures += asked.failures;
+        self.received_bytes += asked.received_bytes;
+        self.sent_bytes += asked.sent_bytes;
+        self.micros += asked.micros;
+    }
+
+    fn named(self, name: Bytes) -> Asked {
+        Asked {
+            name,
+            operations: self.operations,
+            failures: self.failures,
+            received_bytes: self.received_bytes,
+            sent_bytes: self.sent_bytes,
+            micros: self.micros,
+            ..Asked::default()
         }
+    }
+}
+
+impl<Detail: Default> List<Detail> {
+    fn add(&mut self, name: &[u8], asked: &Asked) {
+        self.add_with(name, asked, |_| {});
+    }
+
+    fn add_with(&mut self, name: &[u8], asked: &Asked, update: impl FnOnce(&mut Detail)) {
+        let name = truncated(name);
+        let (totals, detail) = if let Some(known) = self.0.get_mut(name) {
+            known
+        } else {
+            self.evict_if_full();
+            self.0.entry(name.into()).or_default()
+        };
+        totals.add(asked);
+        update(detail);
+    }
+
+    fn evict_if_full(&mut self) {
         if self.0.len() >= USAGE_ROWS_MAX {
-            let mut counts: Vec<_> = self.0.values().map(|asked| asked.operations).collect();
+            let mut counts: Vec<_> = self.0.values().map(|(totals, _)| totals.operations).collect();
             let (_, middle, _) = counts.select_nth_unstable(USAGE_ROWS_MAX / 2);
             let middle = *middle;
-            self.0.retain(|_, asked| asked.operations > middle);
+            self.0.retain(|_, (totals, _)| totals.operations > middle);
         }
-        self.0.insert(name.into(), asked.clone());
     }
 
     /// Returns the top `rows` rows by `order`, largest first.
-    pub fn largest(self, rows: usize, order: Order) -> Vec<Asked> {
-        let named = |(name, asked): (Box<[u8]>, _)| Asked {
-            name: name.into_vec().into(),
-            ..asked
-        };
-        let mut all: Vec<_> = self.0.into_iter().map(named).collect();
+    fn largest(self, rows: usize, order: Order) -> impl Iterator<Item = (Asked, Detail)> {
+        let all = self.0.into_iter();
+        let mut all: Vec<_> = all
+            .map(|(name, (totals, detail))| (totals.named(name.into_vec().into()), detail))
+            .collect();
         // Break ties by name, so that the order is stable between samples.
-        all.sort_by(|a, b| order.of(b).cmp(&order.of(a)).then_with(|| a.name.cmp(&b.name)));
-        all.truncate(rows);
-        all
+        all.sort_by(|(a, _), (b, _)| order.of(b).cmp(&order.of(a)).then_with(|| a.name.cmp(&b.name)));
+        all.into_iter().take(rows)
     }
 }
+
+fn truncated(name: &[u8]) -> &[u8] {
+    &name[..name.len().min(USAGE_NAME_BYTES_MAX)]
+}
+
+/// One client's use of one method. Weights are in the unit of the subscriber's order.
+///
+/// The Boyer-Moore majority vote finds the main prefix in constant space.
+#[derive(Debug, Default)]
+pub struct Activity {
+    method: &'static str,
+    weight: u64,
+    /// The only prefix that can have the majority of `weight`.
+    candidate: Vec<u8>,
+    /// The candidate's weight that other prefixes have not cancelled.
+    lead: u64,
+    /// The candidate's weight since it was chosen, which is a lower bound of its total.
+    candidate_weight: u64,
+}
+
+impl Activity {
+    fn add(&mut self, prefix: &[u8], weight: u64) {
+        self.weight += weight;
+        if self.candidate == prefix {
+            self.lead += weight;
+            self.candidate_weight += weight;
+        } else if weight <= self.lead {
+            self.lead -= weight;
+        } else {
+            prefix.clone_into(&mut self.candidate);
+            self.lead = weight - self.lead;
+            self.candidate_weight = weight;
+        }
+    }
+
+    /// Returns the prefix that is certain to have the majority, or an empty one.
+    fn into_main_prefix(self) -> Bytes {
+        if self.candidate_weight > self.weight / 2 {
+            self.candidate.into()
+        } else {
+            Bytes::new()
+        }
+    }
+}
+
+/// Separates the host from the user in the name of a client's row. No host contains it.
+const USER_SEPARATOR: u8 = b' ';
 
 /// Statistics collected since a subscriber's previous sample.
 #[derive(Debug, Default)]
 pub struct Lists {
-    pub all: Asked,
-    pub clients: List,
-    pub users: List,
-    pub methods: List,
-    pub prefixes: List,
-    pub keys: List,
+    all: Asked,
+    /// A client has at most one activity per RPC.
+    clients: List<Vec<Activity>>,
+    users: List,
+    methods: List,
+    prefixes: List,
+    keys: List,
+    /// Reused for the name of a client's row, which saves an allocation per request.
+    client_name: Vec<u8>,
 }
 
 impl Lists {
-    fn add(&mut self, request: &Request<'_>) {
-        let asked = &request.asked;
+    fn add(&mut self, request: &Request<'_>, order: Order) {
+        let (asked, prefix) = (&request.asked, truncated(prefix(request.key)));
         self.all += asked;
-        self.clients.add(request.client.as_bytes(), asked);
+        // Operations on a stream have no duration.
+        self.add_client(request, prefix, order.of(asked).max(1));
         self.methods.add(request.method.as_bytes(), asked);
         if !request.user.is_empty() {
             self.users.add(request.user, asked);
         }
         if !request.key.is_empty() {
-            self.prefixes.add(prefix(request.key), asked);
+            self.prefixes.add(prefix, asked);
             self.keys.add(request.key, asked);
         }
     }
+
+    fn add_client(&mut self, request: &Request<'_>, prefix: &[u8], weight: u64) {
+        let (name, method) = (&mut self.client_name, request.method);
+        name.clear();
+        name.extend_from_slice(request.client.as_bytes());
+        name.push(USER_SEPARATOR);
+        name.extend_from_slice(truncated(request.user));
+        self.clients.add_with(name, &request.asked, |activities| {
+            let known = activities.iter().position(|activity| activity.method == method);
+            let at = known.unwrap_or_else(|| {
+                activities.push(Activity {
+                    method,
+                    ..Activity::default()
+                });
+                activities.len() - 1
+            });
+            activities[at].add(prefix, weight);
+        });
+    }
+
+    /// Returns a response that has only the totals, and the top `rows` rows of each list.
+    fn into_response(self, rows: usize, order: Order) -> TopResponse {
+        let first = |list: List| -> Vec<Asked> { list.largest(rows, order).map(|(row, ())| row).collect() };
+        TopResponse {
+            all: Some(self.all),
+            clients: self.clients.largest(rows, order).map(client_row).collect(),
+            users: first(self.users),
+            methods: first(self.methods),
+            prefixes: first(self.prefixes),
+            keys: first(self.keys),
+            ..TopResponse::default()
+        }
+    }
+}
+
+/// Splits a client's name into host and user, and adds its main activity.
+fn client_row((mut row, activities): (Asked, Vec<Activity>)) -> Asked {
+    if let Some(at) = row.name.iter().position(|byte| *byte == USER_SEPARATOR) {
+        row.user = row.name.slice(at + 1..);
+        row.name.truncate(at);
+    }
+    if let Some(main) = activities.into_iter().max_by_key(|activity| activity.weight) {
+        main.method.clone_into(&mut row.method);
+        row.prefix = main.into_main_prefix();
+    }
+    row
 }
 
 /// Returns the prefix under which `key` is counted: up to its first two `/`-separated directories. For example,
@@ -115,7 +256,6 @@ fn prefix(key: &[u8]) -> &[u8] {
 /// Builds this member's usage report for an interval of `micros` microseconds, with the top `rows` rows of each list.
 /// The caller fills in `leases`.
 pub fn report(lists: Lists, watchers: &Watchers, micros: u64, (rows, order): (usize, Order)) -> TopResponse {
-    let first = |list: List| list.largest(rows, order);
     let behind = watchers
         .lagging(rows)
         .into_iter()
@@ -130,26 +270,27 @@ pub fn report(lists: Lists, watchers: &Watchers, micros: u64, (rows, order): (us
         });
     TopResponse {
         micros,
-        all: Some(lists.all),
-        clients: first(lists.clients),
-        users: first(lists.users),
-        methods: first(lists.methods),
-        prefixes: first(lists.prefixes),
-        keys: first(lists.keys),
         watches: watchers.watches() as u64,
         behind: behind.collect(),
-        ..TopResponse::default()
+        ..lists.into_response(rows, order)
     }
 }
 
-/// Returns a client's display name, which is its IP address. Loopback clients all share one address, so their names
+/// Returns a connection's display name, which is its IP address. Loopback clients all share one address, so their names
 /// include the port.
 pub fn client_label(client: Option<SocketAddr>) -> String {
     match client {
         Some(address) if address.ip().to_canonical().is_loopback() => address.to_string(),
-        Some(address) => address.ip().to_canonical().to_string(),
-        None => "socket".to_owned(),
+        _ => host_label(client),
     }
+}
+
+/// Returns the name under which all connections of a host are counted.
+pub fn host_label(client: Option<SocketAddr>) -> String {
+    client.map_or_else(
+        || "socket".to_owned(),
+        |address| address.ip().to_canonical().to_string(),
+    )
 }
 
 /// The usage subscribers and the statistics of each.
@@ -169,7 +310,7 @@ impl Usage {
     pub fn count(&self, request: &Request<'_>) {
         for (filter, lists) in self.subscribers().values_mut() {
             if matches_filter(filter, request) {
-                lists.add(request);
+                lists.add(request, filter.order());
             }
         }
     }
@@ -234,16 +375,56 @@ mod tests {
         }
     }
 
-    fn names(list: List) -> Vec<String> {
+    fn names<Detail: Default>(list: List<Detail>) -> Vec<String> {
         let rows = list.largest(usize::MAX, Order::Operations);
-        rows.iter()
-            .map(|row| String::from_utf8_lossy(&row.name).into_owned())
+        rows.map(|(row, _)| String::from_utf8_lossy(&row.name).trim_end().to_owned())
             .collect()
+    }
+
+    /// Counts requests of one host, each given as user, method, key and bytes, and describes the clients' rows.
+    fn clients(order: Order, requests: &[(&str, &'static str, &str, u64)]) -> Vec<String> {
+        let mut lists = Lists::default();
+        for &(user, method, key, sent_bytes) in requests {
+            let mut request = request("::1", key.as_bytes());
+            request.user = user.as_bytes();
+            request.method = method;
+            request.asked.sent_bytes = sent_bytes;
+            lists.add(&request, order);
+        }
+        let describe = |row: &Asked| {
+            let [host, user, prefix] = [&row.name, &row.user, &row.prefix].map(|name| name.escape_ascii());
+            format!("{host}|{user}|{}|{}|{prefix}", row.operations, row.method)
+        };
+        lists.into_response(10, order).clients.iter().map(describe).collect()
+    }
+
+    #[test]
+    fn client_is_a_host_and_a_user_with_its_main_method_and_prefix() {
+        let requests = [
+            ("a b", "Put", "other/1", 1),
+            ("a b", "Put", "jobs/1", 1),
+            ("a b", "Range", "large/1", 100),
+            ("a b", "Put", "jobs/2", 1),
+            ("a b", "Put", "jobs/3", 1),
+            ("a b", "Put", "jobs/4", 1),
+            ("", "Put", "x", 1),
+            ("", "Put", "y", 1),
+            ("", "Put", "z", 1),
+        ];
+        let without_majority = "::1||3|Put|";
+        assert_eq!(
+            clients(Order::Operations, &requests),
+            ["::1|a b|6|Put|jobs/", without_majority]
+        );
+        assert_eq!(
+            clients(Order::Bytes, &requests),
+            ["::1|a b|6|Range|large/", without_majority]
+        );
     }
 
     #[test]
     fn usage_statistics_keep_the_busiest_entry_when_the_row_limit_is_reached() {
-        let mut list = List::default();
+        let mut list = List::<()>::default();
         let one = &request("", b"").asked;
         for number in 0..10 * USAGE_ROWS_MAX as u64 {
             list.add(&number.to_be_bytes(), one);

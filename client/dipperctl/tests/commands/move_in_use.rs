@@ -309,5 +309,5 @@ async fn archive_restores_a_cluster_across_an_arrival_and_doctor_names_clients_l
     let report = doctor();
     let has_ended = async || source.client.get("pods/a").await.is_err() && report.is_finished();
     wait_for_async("doctor", has_ended).await;
-    assert_contains(&report.await.unwrap(), "which this cluster refuses: 127.0.0.1:");
+    assert_contains(&report.await.unwrap(), "which this cluster refuses: 127.0.0.1\n");
 }

@@ -1,15 +1,17 @@
 //! `dipperctl top` ranks a flooding client first, and reports a client that does not read its watch.
 
 use std::{
+    io::{BufRead, BufReader, Read, Write},
     process::{Command, Stdio},
     time::Duration,
 };
 
+use dipper_client::Client;
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
-use testkit::process::KillOnDrop;
+use testkit::{Kind, process::KillOnDrop};
 
-use super::members::{DIPPERCTL, one};
+use super::members::{DIPPERCTL, one, start};
 
 /// Runs `top` for one interval and returns the report.
 fn top(endpoint: &str, more: &[&str]) -> Value {
@@ -59,10 +61,7 @@ async fn top_reports_flooding_client_and_lagging_watch() {
     let report = tokio::task::block_in_place(|| top(server.client_url(0), &[]));
     assert_eq!(report["prefix"][0]["name"], "/flood/of/", "{report:#}");
     assert_eq!(report["key"][0]["name"], "/flood/of/keys");
-    assert!(
-        report["client"][0]["name"].as_str().unwrap().starts_with("127.0.0.1:"),
-        "{report:#}"
-    );
+    assert_eq!(report["client"][0]["name"], "127.0.0.1", "{report:#}");
     assert!(report["all"]["operations"].as_u64().unwrap() > 20, "{report:#}");
     assert_eq!(report["behind"][0]["key"], "large/", "{report:#}");
 
@@ -73,4 +72,60 @@ async fn top_reports_flooding_client_and_lagging_watch() {
     tokio::time::sleep(Duration::from_millis(50)).await;
     let quiet = tokio::task::block_in_place(|| top(server.client_url(0), &["--prefix", "/seldom/"]));
     assert_eq!(quiet["all"]["operations"], 0, "{quiet:#}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn short_connections_of_one_host_add_up_in_one_row() {
+    let (server, _) = one().await;
+    let url = server.client_url(0).to_owned();
+    let flood = tokio::spawn(async move {
+        for number in 0.. {
+            let client = Client::builder().endpoints([&url]).lazy().unwrap();
+            drop(client.put(format!("jobs/{number}"), "").await);
+        }
+    });
+    let report = tokio::task::block_in_place(|| top(server.client_url(0), &["--rows=1", "--prefix=jobs/"]));
+    flood.abort();
+    let (client, operations) = (&report["client"][0], &report["all"]["operations"]);
+    assert!(operations.as_u64() > Some(1), "{report:#}");
+    assert_eq!(&client["operations"], operations, "{report:#}");
+    assert_eq!(client["method"], "Put");
+    assert_eq!(client["prefix"], "jobs/");
+}
+
+#[test]
+fn p_pauses_and_resumes_top() {
+    let cluster = start(&Kind::Dipper, 1);
+    let options = format!("--endpoints {} --command-timeout=1m", cluster.client_url(0));
+    let line = format!("\"$CTL\" {options} top --interval=100ms");
+    // `script` runs the line on a pseudo-terminal.
+    let mut script = Command::new("timeout")
+        .args(["--kill-after=5", "120", "script", "-qec", &line, "/dev/null"])
+        .envs([("CTL", DIPPERCTL), ("SHELL", "/bin/sh")])
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut keys = script.stdin.take().unwrap();
+    let mut screen = BufReader::new(script.stdout.take().unwrap());
+    let mut read_until = |wanted: &str| {
+        let mut drawn = Vec::new();
+        while !drawn.ends_with(wanted.as_bytes()) {
+            let read = screen.read_until(*wanted.as_bytes().last().unwrap(), &mut drawn);
+            assert!(read.unwrap() > 0, "no {wanted:?} in {}", drawn.escape_ascii());
+        }
+        String::from_utf8(drawn).unwrap()
+    };
+    read_until("p to pause");
+    keys.write_all(b"p").unwrap();
+    read_until("p to resume");
+    // This report takes 20 of the paused command's intervals.
+    top(cluster.client_url(0), &[]);
+    keys.write_all(b"p").unwrap();
+    let while_paused = read_until("p to pause");
+    assert!(!while_paused.contains("OPS/S"), "{while_paused:?}");
+    read_until("OPS/S");
+    keys.write_all(b"q").unwrap();
+    screen.read_to_end(&mut Vec::new()).unwrap();
+    assert!(script.wait().unwrap().success());
 }

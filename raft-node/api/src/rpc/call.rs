@@ -255,9 +255,9 @@ impl<M: Member> Context<M> {
     }
 
     /// Records the usage of messages received on a stream.
-    pub fn count_stream_messages(&self, user: &[u8], method: &str, key: &[u8], asked: Asked) {
+    pub fn count_stream_messages(&self, user: &[u8], method: &'static str, key: &[u8], asked: Asked) {
         self.counters.usage().count(&usage::Request {
-            client: &usage::client_label(self.client),
+            client: &usage::host_label(self.client),
             user,
             method,
             key,

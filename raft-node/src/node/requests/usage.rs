@@ -34,8 +34,9 @@ pub const PAGE: &str = "/usage/";
 #[derive(Debug, Default)]
 pub struct UsageSubscribers(Mutex<BTreeMap<SubscriberId, (Subscription, Instant)>>);
 
-/// The ID of the member that a subscriber is connected to, and the subscriber's number on that member.
-type SubscriberId = (u64, u64);
+/// The ID of the member that a subscriber is connected to, the subscriber's number on that member, and its order. Numbers
+/// are reused, and the counting depends on the order.
+type SubscriberId = (u64, u64, Order);
 
 impl UsageSubscribers {
     pub fn expire_idle(&self) {
@@ -59,8 +60,8 @@ pub fn page(
 ) -> Option<String> {
     let (member, rest) = path.strip_prefix(PAGE)?.split_once('/')?;
     let (subscriber, order) = rest.split_once('/')?;
-    let subscriber_id = (u64::from_str_radix(member, 16).ok()?, subscriber.parse().ok()?);
     let order = Order::try_from(order.parse::<i32>().ok()?).ok()?;
+    let subscriber_id = (u64::from_str_radix(member, 16).ok()?, subscriber.parse().ok()?, order);
     view.membership()
         .members
         .iter()
@@ -71,10 +72,11 @@ pub fn page(
     }
     let now = Instant::now();
     let (subscription, since) = subscribers.entry(subscriber_id).or_insert_with(|| {
-        (
-            Subscription::new(Arc::clone(counters.usage()), TopRequest::default()),
-            now,
-        )
+        let request = TopRequest {
+            order: order.into(),
+            ..TopRequest::default()
+        };
+        (Subscription::new(Arc::clone(counters.usage()), request), now)
     });
     let micros = (now - std::mem::replace(since, now)).as_micros() as u64;
     let lists = subscription.take();

@@ -1,4 +1,4 @@
-//! Waits for the key that quits `top`.
+//! Reads the keys that pause and quit `top`.
 
 use std::{
     io::{self, IsTerminal as _, Read as _},
@@ -7,14 +7,21 @@ use std::{
 };
 
 use termios::{ECHO, ICANON, TCSANOW, Termios, VMIN, VTIME, tcsetattr};
-use tokio::sync::oneshot;
+use tokio::sync::mpsc;
 
 use crate::{failure::Failure, support::interrupts::Interrupts};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Key {
+    /// Pauses or resumes.
+    Pause,
+    Quit,
+}
 
 /// The terminal on standard input, with line buffering and echo turned off until this value is dropped.
 pub struct Keyboard {
     original: Termios,
-    pressed: oneshot::Receiver<()>,
+    pressed: mpsc::Receiver<Key>,
     /// SIGINT and SIGTERM must not end the process before the terminal is restored.
     interrupts: Interrupts,
 }
@@ -26,7 +33,7 @@ impl Keyboard {
         if !input.is_terminal() {
             return Ok(None);
         }
-        let (sender, pressed) = oneshot::channel();
+        let (sender, pressed) = mpsc::channel(1);
         let keyboard = Self {
             original: Termios::from_fd(input.as_raw_fd())?,
             pressed,
@@ -38,19 +45,26 @@ impl Keyboard {
         tcsetattr(input.as_raw_fd(), TCSANOW, &unbuffered)?;
         // Tokio's `stdin` cannot cancel a read, so it would keep the process alive until the next key.
         thread::Builder::new().spawn(move || {
-            let mut keys = input.lock().bytes().map_while(Result::ok);
-            if keys.any(|key| key.eq_ignore_ascii_case(&b'q')) {
-                sender.send(()).ok();
+            for byte in input.lock().bytes().map_while(Result::ok) {
+                let key = match byte.to_ascii_lowercase() {
+                    b'p' | b' ' => Key::Pause,
+                    b'q' => Key::Quit,
+                    _ => continue,
+                };
+                // Later input belongs to the shell.
+                if sender.blocking_send(key).is_err() || key == Key::Quit {
+                    break;
+                }
             }
         })?;
         Ok(Some(keyboard))
     }
 
-    /// Waits until the user presses `q`, or for SIGINT or SIGTERM.
-    pub async fn quit(&mut self) {
+    /// Waits for the next key. SIGINT and SIGTERM count as [`Key::Quit`].
+    pub async fn next(&mut self) -> Key {
         tokio::select! {
-            Ok(()) = &mut self.pressed => {}
-            () = self.interrupts.next() => {}
+            Some(key) = self.pressed.recv() => key,
+            () = self.interrupts.next() => Key::Quit,
         }
     }
 }

@@ -6,6 +6,7 @@ mod report;
 use std::{
     io::{IsTerminal as _, stdout},
     num::NonZeroUsize,
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 
@@ -18,7 +19,10 @@ use dipper_client::{
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::{keyboard::Keyboard, report::Report};
+use self::{
+    keyboard::{Key, Keyboard},
+    report::Report,
+};
 use crate::{
     args::{global::Global, parse},
     failure::{Exit, Failure},
@@ -36,7 +40,8 @@ const RESPONSE_GRACE: Duration = Duration::from_secs(1);
 const DEFAULT_ROWS: usize = 5;
 /// Screen lines needed for everything other than the rows of the lists.
 const OTHER_LINES: usize = 14;
-const LISTS: usize = 5;
+/// Screen lines for one row of each of the 5 lists. A client's row takes 2.
+const LINES_PER_ROW: usize = 6;
 
 #[derive(Debug, Args)]
 pub struct Top {
@@ -81,22 +86,40 @@ struct Source {
     failure: Option<(String, Instant)>,
 }
 
+/// The terminal on which the reports are drawn.
+struct Screen {
+    term: Term,
+    has_keyboard: bool,
+    /// While this is set, reports are received but not drawn, so that the first one after a pause is current.
+    is_paused: AtomicBool,
+}
+
 impl Top {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         let format = global.output()?.require(Format::SIMPLE_AND_JSON)?.format;
-        let screen = (format == Format::Simple && stdout().is_terminal()).then(Term::stdout);
-        let keyboard = if screen.is_some() { Keyboard::open()? } else { None };
-        let reports = self.print_reports(global, format, screen.as_ref());
-        match keyboard {
-            Some(mut keyboard) => tokio::select! {
-                result = reports => result,
-                () = keyboard.quit() => Ok(()),
-            },
-            None => reports.await,
+        if format != Format::Simple || !stdout().is_terminal() {
+            return self.print_reports(global, format, None).await;
         }
+        let keyboard = Keyboard::open()?;
+        let screen = Screen {
+            term: Term::stdout(),
+            has_keyboard: keyboard.is_some(),
+            is_paused: AtomicBool::new(false),
+        };
+        let reports = self.print_reports(global, format, Some(&screen));
+        let Some(keyboard) = keyboard else {
+            return reports.await;
+        };
+        let result = tokio::select! {
+            result = reports => result,
+            result = screen.handle_keys(keyboard) => result,
+        };
+        // This erases the status line, and fails only if the terminal is gone.
+        screen.term.clear_line().ok();
+        result
     }
 
-    async fn print_reports(&self, global: &Global, format: Format, screen: Option<&Term>) -> Result<(), Failure> {
+    async fn print_reports(&self, global: &Global, format: Format, screen: Option<&Screen>) -> Result<(), Failure> {
         let members = member_clients(global).await?;
         let source = |member| Source {
             member,
@@ -133,7 +156,7 @@ impl Top {
                 }
             }
             match screen {
-                Some(screen) => redraw(screen, &report)?,
+                Some(screen) => screen.redraw(&report)?,
                 None if format == Format::Json => print_line(&report.json())?,
                 None => print_line(&(report.lines(usize::MAX).join("\n") + "\n"))?,
             }
@@ -179,20 +202,47 @@ impl Top {
     }
 }
 
-fn rows_of(screen: Option<&Term>) -> usize {
-    let height = screen.map(|screen| usize::from(screen.size().0));
+fn rows_of(screen: Option<&Screen>) -> usize {
+    let height = screen.map(|screen| usize::from(screen.term.size().0));
     height.map_or(DEFAULT_ROWS, |height| {
-        (height.saturating_sub(OTHER_LINES) / LISTS).max(1)
+        (height.saturating_sub(OTHER_LINES) / LINES_PER_ROW).max(1)
     })
 }
 
-fn redraw(screen: &Term, report: &Report) -> Result<(), Failure> {
-    let (height, width) = screen.size();
-    let mut lines = report.lines(width.into());
-    lines.truncate(usize::from(height).saturating_sub(1));
-    // Overwrite the lines in place, because clearing the screen first causes flicker.
-    let drawn: String = lines.iter().map(|line| format!("{line}\x1b[K\n")).collect();
-    Ok(screen.write_str(&format!("\x1b[H{drawn}\x1b[J"))?)
+impl Screen {
+    /// Pauses and resumes, until the user quits.
+    async fn handle_keys(&self, mut keyboard: Keyboard) -> Result<(), Failure> {
+        while keyboard.next().await == Key::Pause {
+            self.is_paused.fetch_not(Ordering::Relaxed);
+            self.term.write_str(&format!("\r{}\x1b[K", self.status_line()))?;
+        }
+        Ok(())
+    }
+
+    fn redraw(&self, report: &Report) -> Result<(), Failure> {
+        if self.is_paused.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let (height, width) = self.term.size();
+        let mut lines = report.lines(width.into());
+        lines.truncate(usize::from(height).saturating_sub(1));
+        // Overwrite the lines in place, because clearing the screen first causes flicker.
+        let drawn: String = lines.iter().map(|line| format!("{line}\x1b[K\n")).collect();
+        Ok(self
+            .term
+            .write_str(&format!("\x1b[H{drawn}{}\x1b[J", self.status_line()))?)
+    }
+
+    /// Returns the last line, on which the cursor stays.
+    fn status_line(&self) -> &'static str {
+        if !self.has_keyboard {
+            ""
+        } else if self.is_paused.load(Ordering::Relaxed) {
+            "Paused. Press p to resume, q to quit"
+        } else {
+            "Press p to pause, q to quit"
+        }
+    }
 }
 
 impl Source {

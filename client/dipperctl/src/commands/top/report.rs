@@ -79,11 +79,10 @@ impl Report {
         lines.extend(self.note.clone());
         for (title, list) in self.lists().iter().filter(|(_, list)| !list.is_empty()) {
             lines.extend([String::new(), heading(&self.title(title, list), name_width)]);
-            lines.extend(
-                list.iter()
-                    .take(self.rows)
-                    .map(|stats| self.row(&escape(&stats.name), stats, name_width)),
-            );
+            for stats in list.iter().take(self.rows) {
+                lines.push(self.row(&label(stats), stats, name_width));
+                lines.extend(main_activity(stats));
+            }
         }
         lines.push(String::new());
         lines.push(match self.sum.behind.len() {
@@ -136,6 +135,9 @@ impl Report {
                 .raw("received_bytes", stats.received_bytes)
                 .raw("sent_bytes", stats.sent_bytes)
                 .raw("micros", stats.micros)
+                .text("user", &escape(&stats.user))
+                .text("method", &stats.method)
+                .text("prefix", &escape(&stats.prefix))
                 .end()
         };
         let behind = |behind: &Behind| {
@@ -161,6 +163,24 @@ impl Report {
             .raw("silent", json::array(&silent))
             .end()
     }
+}
+
+/// Returns a row's name, with the user if the row is a client's.
+fn label(stats: &Asked) -> String {
+    if stats.user.is_empty() {
+        escape(&stats.name)
+    } else {
+        format!("{} as {}", escape(&stats.name), escape(&stats.user))
+    }
+}
+
+/// Returns the line below a client's row. A column would not fit on a terminal that is 80 characters wide.
+fn main_activity(stats: &Asked) -> Option<String> {
+    if stats.method.is_empty() {
+        return None;
+    }
+    let line = format!("  mostly {} {}", escape(stats.method.as_bytes()), escape(&stats.prefix));
+    Some(line.trim_end().to_owned())
 }
 
 fn heading(title: &str, name_width: usize) -> String {
