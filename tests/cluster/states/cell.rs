@@ -184,8 +184,6 @@ impl Cell {
         } else {
             Ending::Succeeded
         };
-        // A standby accepts changes of users, so that a password can be rotated. `follow` then overwrites them.
-        let is_overwritten = state == State::Following && self.row.class == Class::Change;
         let serves_no_keys = matches!(state, State::Paused | State::Restoring);
         if *ending != expected {
             Some(format!("should have {expected:?}"))
@@ -195,7 +193,7 @@ impl Cell {
             Some("reports health that the member lacks".to_owned())
         } else if state == State::MovedPrefix && self.row.class != Class::Backup && text.contains(MOVED_VALUE) {
             Some("shows a key that has moved".to_owned())
-        } else if !is_overwritten && self.has_effect(contents) == Some(false) {
+        } else if self.has_effect(contents) == Some(false) {
             Some("reports success without its effect".to_owned())
         } else {
             None

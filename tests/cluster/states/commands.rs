@@ -124,10 +124,10 @@ fn keys() -> Vec<Row> {
 }
 
 fn users() -> Vec<Row> {
-    let change = |line| row(Change, line);
+    let change = |line| row(UserChange, line);
     vec![
-        change("auth enable").fails_with("root user does not exist"),
-        change("auth disable"),
+        row(Change, "auth enable").fails_with("root user does not exist"),
+        row(Change, "auth disable"),
         row(Settings, "auth status").shows("Authentication Status: false"),
         change("user add command-added:password").adds("user command-added"),
         change("user delete command-doomed").removes("user command-doomed"),

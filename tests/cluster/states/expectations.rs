@@ -50,8 +50,10 @@ pub enum Class {
     PutMoved,
     /// A linearizable read of users, roles, members, zones or alarms.
     Settings,
-    /// A change of users, roles, members, zones or alarms.
+    /// A change of members, zones or alarms, or of whether authentication is enabled.
     Change,
+    /// A change of users or roles, which a standby takes from its source.
+    UserChange,
     /// A change that needs the newest cluster version.
     NewChange,
     /// A step of a restore.
@@ -106,7 +108,7 @@ impl State {
             Self::Corrupt => !reads_keys && !changes_keys && !matches!(class, Compact | RestoreStep),
             Self::ClosedByMove => Self::Corrupt.serves(class) && !matches!(class, Renew | CurrentLeases | Backup),
             Self::Drained => true,
-            Self::Following => !changes_keys && class != Renew,
+            Self::Following => !changes_keys && !matches!(class, Renew | UserChange),
             Self::MovedPrefix => !matches!(class, ReadMoved | PutMoved),
             Self::Restoring => {
                 let reads_leases = matches!(class, CurrentLeases | LocalLeases);

@@ -107,28 +107,28 @@ fn first_row(rpc: Rpc, state: State) -> Row {
         Rpc::Authenticate => {
             row(Settings, json!({"name": "new-user", "password": "password"})).fails_with("not enabled")
         }
-        Rpc::UserAdd => row(Change, json!({"name": "rpc-added", "password": "p"})).adds("user rpc-added"),
+        Rpc::UserAdd => row(UserChange, json!({"name": "rpc-added", "password": "p"})).adds("user rpc-added"),
         Rpc::UserGet => row(Settings, json!({"name": "new-user"})).shows("new-role"),
         Rpc::UserList => row(Settings, none).shows("new-user"),
-        Rpc::UserDelete => row(Change, json!({"name": "rpc-doomed"})).removes("user rpc-doomed"),
-        Rpc::UserChangePassword => row(Change, json!({"name": "rpc-user", "password": "p"})),
+        Rpc::UserDelete => row(UserChange, json!({"name": "rpc-doomed"})).removes("user rpc-doomed"),
+        Rpc::UserChangePassword => row(UserChange, json!({"name": "rpc-user", "password": "p"})),
         Rpc::UserGrantRole => {
-            row(Change, json!({"user": "rpc-user", "role": "rpc-role"})).adds("user rpc-user has rpc-role")
+            row(UserChange, json!({"user": "rpc-user", "role": "rpc-role"})).adds("user rpc-user has rpc-role")
         }
         Rpc::UserRevokeRole => {
-            row(Change, json!({"name": "rpc-user", "role": "rpc-revoked"})).removes("user rpc-user has rpc-revoked")
+            row(UserChange, json!({"name": "rpc-user", "role": "rpc-revoked"})).removes("user rpc-user has rpc-revoked")
         }
-        Rpc::RoleAdd => row(Change, json!({"name": "rpc-added"})).adds("role rpc-added"),
+        Rpc::RoleAdd => row(UserChange, json!({"name": "rpc-added"})).adds("role rpc-added"),
         Rpc::RoleGet => row(Settings, json!({"role": "new-role"})),
         Rpc::RoleList => row(Settings, none).shows("new-role"),
-        Rpc::RoleDelete => row(Change, json!({"role": "rpc-doomed"})).removes("role rpc-doomed"),
+        Rpc::RoleDelete => row(UserChange, json!({"role": "rpc-doomed"})).removes("role rpc-doomed"),
         Rpc::RoleGrantPermission => {
             let request = json!({"name": "rpc-role", "perm": {"key": bytes("granted")}});
-            row(Change, request).adds("role rpc-role permits granted")
+            row(UserChange, request).adds("role rpc-role permits granted")
         }
         Rpc::RoleRevokePermission => {
             let request = json!({"role": "rpc-role", "key": bytes("revoked")});
-            row(Change, request).removes("role rpc-role permits revoked")
+            row(UserChange, request).removes("role rpc-role permits revoked")
         }
         Rpc::Lock => row(Put, json!({"name": bytes("rpc/lock"), "lease": LEASE})).adds("key rpc/lock/100"),
         Rpc::Unlock => row(Delete, json!({"key": bytes("unlocked/100")})).removes("key unlocked/100"),

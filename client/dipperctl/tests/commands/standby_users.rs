@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use dipper_client::{Client, ServerError};
+use dipper_client::{Client, Reason, ServerError};
 use testkit::{
     Cluster, Kind,
     copies::{State, add_lease_and_user},
@@ -70,7 +70,7 @@ async fn assert_users_follow(kind: Kind) {
     // Equal auth revisions must not hide different passwords.
     root.user_change_password("app", "last").await.unwrap();
     let standby_root = client(&standby, "root", "secret");
-    standby_root.user_change_password("app", "other").await.unwrap();
+    standby_root.user_change_password("root", "secret").await.unwrap();
     let expected = State::with_logins(&source.url, &LOGINS);
     dipperctl(
         &[
@@ -94,6 +94,31 @@ async fn standby_follows_the_users_and_passwords_of_an_etcd() {
     for kind in [Kind::etcd(), Kind::etcd_37()] {
         assert_users_follow(kind).await;
     }
+}
+
+#[tokio::test]
+async fn standby_refuses_changes_of_users_except_those_that_let_follow_log_in() {
+    let source = Single::of(Cluster::start(Kind::Dipper, 1, &[FAST_HASHES]));
+    source.client.put("app", "1").await.unwrap();
+    add_lease_and_user(&source.url, "app");
+    enable_auth(&source, "secret").await;
+    let standby = source.standby(&[FAST_HASHES], &AS_ROOT);
+    let root = client(&standby, "root", "secret");
+    for result in [
+        root.role_add("new").await.map(drop),
+        root.user_add("new", "new").await.map(drop),
+        root.user_grant_role("app", "root").await.map(drop),
+        root.user_change_password("app", "new").await.map(drop),
+        root.user_delete("app").await.map(drop),
+    ] {
+        assert_eq!(result.unwrap_err().reason(), Some(Reason::ReadOnly));
+    }
+    root.auth_disable().await.unwrap();
+    standby.client.user_change_password("root", "rotated").await.unwrap();
+    standby.client.auth_enable().await.unwrap();
+
+    dipperctl(&["follow", "--end", "--force", "--dest-user=root:rotated", &standby.url]);
+    client(&standby, "root", "rotated").role_add("new").await.unwrap();
 }
 
 #[tokio::test]

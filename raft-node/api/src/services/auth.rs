@@ -5,7 +5,7 @@ use bytes::Bytes;
 use kv::{Response as Applied, View};
 use prost::Message as _;
 use proto::{
-    Code, Error,
+    Code, Error, Reason,
     etcdserverpb::{
         AuthDisableRequest, AuthDisableResponse, AuthEnableRequest, AuthEnableResponse, AuthRoleAddRequest,
         AuthRoleAddResponse, AuthRoleDeleteRequest, AuthRoleDeleteResponse, AuthRoleGetRequest, AuthRoleGetResponse,
@@ -61,11 +61,38 @@ changes! {
 }
 
 async fn change<M: Member>(member: &M, change: Change, caller: &Caller) -> Result<Option<ResponseHeader>, Error> {
+    check_standby(member, &change, caller).await?;
     check_memory(member, &change)?;
     let op = Op::ChangeAuth(ChangeAuth { change: Some(change) });
     match write_when_capable(member, op, caller).await? {
         Applied::ChangeAuth(header) => Ok(Some(filled(member, header))),
         other => panic!("an auth change was applied as {other:?}"),
+    }
+}
+
+/// Refuses a change on a standby, where the source's users would overwrite it. The exceptions are the changes that let
+/// `dipperctl follow` log in again: an administrator's password, and turning authentication off and on.
+///
+/// This is not checked when the change is applied, because the logs of earlier releases contain such changes.
+async fn check_standby<M: Member>(member: &M, change: &Change, caller: &Caller) -> Result<(), Error> {
+    if !member.view().custody().is_standby() {
+        return Ok(());
+    }
+    // This member may not have applied the opening yet.
+    let view = caller.read_index(member).await?;
+    let is_allowed = match change {
+        _ if !view.custody().is_standby() => true,
+        Change::Enable(_) | Change::Disable(_) => true,
+        Change::ChangePassword(request) => {
+            let user = view.auth().user(request.name.as_bytes());
+            user.is_some_and(kv::auth::User::is_root)
+        }
+        _ => false,
+    };
+    if is_allowed {
+        Ok(())
+    } else {
+        Err(Reason::ReadOnly.error())
     }
 }
 
