@@ -111,10 +111,17 @@ impl Membership {
 
 impl Transfers {
     /// Returns the latest departure that is not limited to prefixes.
-    pub fn into_departure_of_all_keys(self) -> Option<Transfer> {
-        self.departures
-            .into_iter()
-            .rfind(|departure| departure.prefixes.is_empty())
+    pub fn departure_of_all_keys(&self) -> Option<&Transfer> {
+        self.departures.iter().rfind(|departure| departure.prefixes.is_empty())
+    }
+}
+
+impl Restore {
+    /// Returns the endpoints from which this restore has filled a standby, if it is a fill from a cluster.
+    pub fn source_endpoints(&self) -> Vec<String> {
+        self.standby
+            .as_ref()
+            .map_or_default(|standby| standby.source_endpoints.clone())
     }
 }
 

@@ -260,7 +260,7 @@ impl<E: Engine> View<E> {
 
     /// Returns the record of the move that has closed the cluster, if that was announced.
     pub fn departure(&self) -> Option<Transfer> {
-        self.transfers().into_departure_of_all_keys()
+        self.transfers().departure_of_all_keys().cloned()
     }
 
     /// Returns the receipts of moves, and the departures that have closed keys, each with its revision.

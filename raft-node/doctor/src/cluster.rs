@@ -9,7 +9,7 @@ use std::{
 use proto::{
     LAST_RELEASE, OLDEST_PEER_VERSION,
     etcdserverpb::AlarmMember,
-    node::{PrefixMove, Restore, RestoreRecord},
+    node::{PrefixMove, Restore, RestoreRecord, Transfers},
 };
 
 use crate::{Metrics, Notices};
@@ -24,6 +24,10 @@ pub struct Cluster {
     pub drained_zones: Vec<String>,
     /// The key prefixes that have moved to other clusters. Empty if they could not be read.
     pub moves: Vec<PrefixMove>,
+    /// The receipts of moves, and the departures that have closed keys. Empty if they could not be read.
+    pub transfers: Transfers,
+    /// The endpoints from which a standby was filled. Empty if they could not be read, or if it follows an archive.
+    pub source_endpoints: Vec<String>,
     /// The latest restore into the running cluster. `None` if it could not be read.
     pub restore: Option<Restore>,
     /// The finished restores, oldest first. Empty if they could not be read.

@@ -14,8 +14,7 @@ use std::time::Duration;
 
 pub use cluster::{Cluster, Endpoint, Member, MemberConfig, MemberReport, NoReport, Status};
 pub use findings::{
-    Finding, Verdict, all as findings, departure as finding_of_departure, describe_record as describe_restore,
-    without_members as findings_without_members,
+    Finding, Verdict, all as findings, describe_record as describe_restore, without_members as findings_without_members,
 };
 pub use fix::{Command, Connection, Fix, prefix_flags};
 pub use metrics::{Metrics, P99Bounds};

@@ -145,6 +145,7 @@ async fn source_refuses_moved_keys_after_a_restart_and_every_kind_of_restore() {
                 &doctor,
                 &format!("\"pods/\" moved to {} at revision 4", destination.url),
             );
+            assert_contains(&doctor, "The move has finished");
             assert_eq!(
                 doctor.contains("still stores the old copy"),
                 option.is_empty(),

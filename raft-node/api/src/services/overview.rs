@@ -29,7 +29,6 @@ use crate::{
 pub async fn look<M: Admin>(member: &M, _: LookRequest, caller: &Caller) -> Result<LookResponse, Error> {
     let mut cluster = member.cluster_overview().await;
     let view = member.view();
-    let mut departure = None;
     let restores = visible_restores(&view, caller);
     if !restores.is_empty() {
         Arc::make_mut(&mut cluster).restores = restores;
@@ -39,16 +38,19 @@ pub async fn look<M: Admin>(member: &M, _: LookRequest, caller: &Caller) -> Resu
         if let Some(restore) = view.membership().unfinished_restore() {
             Arc::make_mut(&mut cluster).restore = Some(restore.clone());
         }
-        departure = view.departure();
+        if view.membership().transfers.is_some() {
+            Arc::make_mut(&mut cluster).transfers = view.transfers();
+        }
+        if let Some(fill) = view.membership().restore.as_ref().filter(|_| view.membership().follows) {
+            Arc::make_mut(&mut cluster).source_endpoints = fill.source_endpoints();
+        }
         let moves = &view.moved().table().moves;
         if !moves.is_empty() {
             Arc::make_mut(&mut cluster).moves.clone_from(moves);
         }
     }
     let connection = connection(&cluster, view.auth().is_enabled());
-    let findings = doctor::findings(&cluster)
-        .into_iter()
-        .chain(departure.as_ref().map(doctor::finding_of_departure));
+    let findings = doctor::findings(&cluster).into_iter();
     Ok(LookResponse {
         findings: findings.map(|found| finding(found, &connection)).collect(),
         members: cluster

@@ -37,7 +37,8 @@ pub fn space(cluster: &Cluster) -> Vec<Finding> {
     vec![free_space(cluster, bad(check, text))]
 }
 
-const FREE_INODES: &str = "The disk has free bytes, but too few inodes (df -i). Delete files on it, or enlarge it.";
+pub(super) const FREE_INODES: &str =
+    "The disk has free bytes, but too few inodes (df -i). Delete files on it, or enlarge it.";
 
 pub fn disk_space(cluster: &Cluster) -> Vec<Finding> {
     let (check, step) = (
@@ -64,7 +65,7 @@ pub fn disk_space(cluster: &Cluster) -> Vec<Finding> {
     low.chain(postponed).collect()
 }
 
-fn lacks_inodes(report: &MemberReport) -> bool {
+pub(super) fn lacks_inodes(report: &MemberReport) -> bool {
     report.now.get("dipper_disk_lacks_inodes") > Some(0.0)
 }
 

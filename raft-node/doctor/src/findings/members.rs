@@ -71,7 +71,11 @@ pub fn availability(cluster: &Cluster) -> Vec<Finding> {
 
 pub fn standby(cluster: &Cluster) -> Vec<Finding> {
     let is_standby = series_values(cluster, "dipper_standby").any(|(_, value)| value > 0.0);
-    let text = "This cluster is a standby that follows another, so it rejects writes from clients";
+    let source = match &cluster.source_endpoints[..] {
+        [] => String::new(),
+        endpoints => format!(" at {}", endpoints.join(",")),
+    };
+    let text = format!("This cluster is a standby that follows another{source}, so it rejects writes from clients");
     let step = "It is current only while dipperctl follow runs. To open it for writes, see docs/operate/migrate.md.";
     Vec::from_iter(is_standby.then(|| advice(CHECK, text).step(step)))
 }

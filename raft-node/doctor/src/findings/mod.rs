@@ -23,15 +23,18 @@ mod tests;
 mod zones;
 
 pub use members::without_members;
-pub use moves::departure;
 pub use restore::describe_record;
 
 use display::{escape, quote};
+use jiff::Timestamp;
 
 use crate::{Cluster, Fix, Member};
 
 /// The step that applies a new setting without losing the quorum.
 const ROLLING_RESTART: &str = "Restart one member at a time, and only while the others are healthy.";
+
+/// Age up to which a finished restore or move is a note, instead of a check that passed.
+const RECENT_MS: i64 = 86_400_000;
 
 /// The checks whose `ok` is a statement about every member.
 const CHECKS_OF_EVERY_MEMBER: [&str; 13] = [
@@ -117,6 +120,21 @@ fn advice(check: &'static str, text: impl AsRef<str>) -> Finding {
 
 fn bad(check: &'static str, text: impl AsRef<str>) -> Finding {
     Finding::new(check, Verdict::Bad, text.as_ref())
+}
+
+/// Reports an operation that finished at `time_ms`.
+fn event(cluster: &Cluster, check: &'static str, time_ms: u64, text: String) -> Finding {
+    let now_ms = cluster.reports().map(|(_, report)| report.received_ms).max();
+    if now_ms.is_some_and(|now_ms| now_ms.saturating_sub_unsigned(time_ms) <= RECENT_MS) {
+        advice(check, text)
+    } else {
+        ok(check, text)
+    }
+}
+
+/// Converts Unix milliseconds to a time in whole seconds.
+fn time(ms: u64) -> Timestamp {
+    Timestamp::from_second((ms / 1000).cast_signed()).unwrap_or_default()
 }
 
 /// Runs all checks and returns their findings, including those that passed. Such a finding names the members that its

@@ -2,16 +2,13 @@
 //! restores.
 
 use display::seconds;
-use jiff::Timestamp;
 use proto::node::{Restore, RestoreRecord, restore::Phase};
 
-use super::{Finding, advice, bad, ok};
+use super::{Finding, Verdict, bad, event, time};
 use crate::{Cluster, Fix};
 
 const CHECK: &str = "restore";
 const CLEARED: &str = "Reads and writes fail with \"no leader\" until a restore finishes";
-/// Age up to which the latest restore is a note, with its way back.
-const RECENT_SECONDS: f64 = 86_400.0;
 
 pub fn restore(cluster: &Cluster) -> Vec<Finding> {
     let mut findings = unfinished(cluster);
@@ -21,7 +18,6 @@ pub fn restore(cluster: &Cluster) -> Vec<Finding> {
 
 /// Returns a sentence on a finished restore.
 pub fn describe_record(record: &RestoreRecord) -> String {
-    let time = |ms: u64| Timestamp::from_second((ms / 1000).cast_signed()).unwrap_or_default();
     let backup = record.backup.unwrap_or_default();
     let mut text = format!("The cluster was restored at {}", time(record.time_ms));
     for (word, name) in [("by", &record.user), ("from", &record.client)] {
@@ -48,13 +44,8 @@ pub fn describe_record(record: &RestoreRecord) -> String {
 
 fn latest(cluster: &Cluster) -> Option<Finding> {
     let record = cluster.restores.last()?;
-    let text = describe_record(record);
-    let now_ms = cluster.reports().map(|(_, report)| report.received_ms).max()?;
-    if (now_ms as f64 - record.time_ms as f64) / 1000.0 > RECENT_SECONDS {
-        return Some(ok(CHECK, text));
-    }
-    let finding = advice(CHECK, text);
-    if record.way_back.is_empty() {
+    let finding = event(cluster, CHECK, record.time_ms, describe_record(record));
+    if finding.verdict == Verdict::Ok || record.way_back.is_empty() {
         return Some(finding);
     }
     let step = "Only if that was a mistake, go back, on the host that ran it. That discards the writes since:";

@@ -2,6 +2,7 @@
 
 mod backups;
 mod limits;
+mod moves;
 mod recovery;
 mod restore;
 mod upgrade;
@@ -157,6 +158,40 @@ fn replacement_is_suggested_only_if_another_learner_is_allowed() {
         ..MemberConfig::default()
     });
     assert_eq!(commands(&cluster), [Command::Replace(3)]);
+}
+
+#[test]
+fn nospace_alarm_has_a_finding_for_each_cause() {
+    const DISK: (&str, &str) = ("a disk of m1 is full", "Free space on the disk of m1");
+    const INODES: (&str, &str) = (DISK.0, "too few inodes");
+    const QUOTA: (&str, &str) = ("m1 is out of quota, with", "To get below the quota");
+    const UNKNOWN: (&str, &str) = ("does not report which", "If a disk is full");
+    let disk = |headroom: u64| Some(format!("{DIPPER}dipper_disk_headroom_bytes {headroom}\n"));
+    let without_inodes = disk(0).map(|metrics| metrics + "dipper_disk_lacks_inodes 1\n");
+    for (metrics, used_bytes, quota_bytes, expected) in [
+        (disk(0), 10, 1000, &[DISK][..]),
+        (disk(5), 10, 0, &[DISK]),
+        (without_inodes, 10, 1000, &[INODES]),
+        (disk(9000), 990, 1000, &[QUOTA]),
+        (disk(9000), 500, 1000, &[QUOTA]),
+        (disk(0), 1010, 1000, &[DISK, QUOTA]),
+        (Some(ETCD.to_owned()), 500, 1000, &[QUOTA]),
+        (None, 990, 1000, &[QUOTA]),
+        (None, 10, 1000, &[UNKNOWN]),
+    ] {
+        let mut cluster = cluster(&[metrics.as_deref(), Some(DIPPER), Some(DIPPER)]);
+        cluster.alarms = vec![alarm(1, AlarmType::Nospace)];
+        for report in cluster.members.iter_mut().flat_map(|member| &mut member.report) {
+            report.status.used_bytes = used_bytes;
+            report.status.quota_bytes = quota_bytes;
+        }
+        let found = alarms::alarms(&cluster);
+        assert_eq!(found.len(), expected.len(), "{found:#?}");
+        for (text, first_step) in expected {
+            let (_, script) = find(&cluster, text);
+            assert!(script.lines().next().unwrap().contains(first_step), "{script}");
+        }
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 //! The `doctor` crate runs its health checks on these samples.
 
 use std::{
-    collections::{BTreeMap, VecDeque},
+    collections::VecDeque,
     sync::{Arc, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
@@ -148,11 +148,7 @@ impl StatusSamples {
             preferred_zones: view.membership().preferred_zones.clone(),
             drained_zones: view.membership().drained_zones.clone(),
             // Only root sees the moves and the restore, so they are added for each request.
-            moves: Vec::new(),
-            restore: None,
-            restores: Vec::new(),
-            clients_of_moved: BTreeMap::new(),
-            endpoints: Vec::new(),
+            ..Cluster::default()
         };
         Sample {
             at,

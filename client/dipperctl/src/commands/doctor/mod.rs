@@ -50,9 +50,7 @@ impl Doctor {
         let cluster = sample_cluster(&main, &members, self.watch).await?;
         endpoints::sample_again(global, &mut endpoints).await?;
         let cluster = Cluster { endpoints, ..cluster };
-        let mut findings = doctor::findings(&cluster);
-        let departure = sample::departure(&main, &cluster).await;
-        findings.extend(departure.as_ref().map(doctor::finding_of_departure));
+        let findings = doctor::findings(&cluster);
         print(&findings, &connection(&main, &cluster), &cluster.unchecked(), output)?;
         if findings.iter().any(|finding| finding.verdict == Verdict::Bad) {
             return Err(Failure::new(Exit::Error, ""));

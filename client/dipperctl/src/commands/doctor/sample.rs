@@ -5,12 +5,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use dipper_client::follow::{MoveStatusRequest, PrefixMove, Transfer};
+use dipper_client::follow::{MoveStatusRequest, PrefixMove};
 use dipper_client::{
     Client,
     cluster::{ZoneListRequest, ZoneListResponse},
-    etcdserverpb::{AlarmMember, StatusResponse},
-    restore::{Restore, RestoreRecord, RestoreStatusRequest},
+    etcdserverpb::StatusResponse,
+    restore::{Restore, RestoreRecord, RestoreStatusRequest, RestoreStatusResponse},
 };
 use doctor::{Cluster, Member, MemberReport, NoReport, Status};
 use futures_util::future::join_all;
@@ -61,7 +61,9 @@ pub async fn sample_cluster(global: &Global, members: &[MemberClient], watch: Du
     let client = client.with_deadline(global.options().call_deadline);
     let (alarms, zones) = (obstacles::alarms(&client).await?, zones(&client, &now).await?);
     let moves = moves(&client, &now).await;
-    let restore = restore(&client, &now).await;
+    let status = restore_status(&client, &now).await.unwrap_or_default();
+    let source_endpoints = status.restore.as_ref().map_or_default(Restore::source_endpoints);
+    let restore = status.restore.filter(|_| has_unfinished_restore(&now));
     let restores = restores(&client, &now).await;
     let samples = members.iter().zip(before).zip(now);
     Ok(Cluster {
@@ -73,6 +75,8 @@ pub async fn sample_cluster(global: &Global, members: &[MemberClient], watch: Du
         preferred_zones: zones.preferred,
         drained_zones: zones.drained,
         moves,
+        transfers: status.transfers.unwrap_or_default(),
+        source_endpoints,
         restore,
         clients_of_moved,
         endpoints: Vec::new(),
@@ -98,18 +102,19 @@ async fn moves(client: &Client, samples: &[Sample]) -> Vec<PrefixMove> {
     status.and_then(|status| status.moves).unwrap_or_default().moves
 }
 
-/// Returns the restore that has closed the cluster. Without it, as for a user other than root, the check falls back on the
-/// metrics.
-async fn restore(client: &Client, samples: &[Sample]) -> Option<Restore> {
+/// Returns the latest restore and the records of moves. Reading them needs root and a quorum, and etcd has none. Without
+/// them, the checks fall back on the metrics.
+async fn restore_status(client: &Client, samples: &[Sample]) -> Option<RestoreStatusResponse> {
     let mut reports = samples.iter().flat_map(|sample| &sample.report);
-    if !reports.any(|report| report.now.get("dipper_restore_unfinished") > Some(0.0)) {
+    if !reports.any(|report| report.is_dipper() && report.status.leader != 0) {
         return None;
     }
-    client
-        .restore_status(RestoreStatusRequest::default())
-        .await
-        .ok()?
-        .restore
+    client.restore_status(RestoreStatusRequest::default()).await.ok()
+}
+
+fn has_unfinished_restore(samples: &[Sample]) -> bool {
+    let mut reports = samples.iter().flat_map(|sample| &sample.report);
+    reports.any(|report| report.now.get("dipper_restore_unfinished") > Some(0.0))
 }
 
 /// Returns the finished restores. Reading them needs a quorum.
@@ -120,19 +125,6 @@ async fn restores(client: &Client, samples: &[Sample]) -> Vec<RestoreRecord> {
         return Vec::new();
     }
     client.restores().await.unwrap_or_default()
-}
-
-/// Returns the record of the move that has closed `cluster`. Reading it needs root and a quorum, and etcd has none.
-pub async fn departure(global: &Global, cluster: &Cluster) -> Option<Transfer> {
-    if !cluster.alarms.iter().any(AlarmMember::is_of_move) {
-        return None;
-    }
-    let status = global
-        .client()
-        .ok()?
-        .restore_status(RestoreStatusRequest::default())
-        .await;
-    status.ok()?.transfers?.into_departure_of_all_keys()
 }
 
 /// Returns the directly reachable member that knows the most: it has a leader, and has applied the most entries.
