@@ -26,7 +26,10 @@ import { keyField } from "./key-field.js";
 export function editForm(base, formatName, { onSaved, onCancel }) {
   const { text, toBytes, language, keepsPastedCr, note } = editableOf(base.value, formatName);
   const editor = new CodeEditor(text, { label: "Value", language, keepsPastedCr, isEditable: true });
-  const [warning, output] = [element("div", { role: "status" }), element("div", { class: "stack" })];
+  const warning = element("div", { role: "status" });
+  const errors = element("div");
+  // A conflict stays while the user types, because the draft is merged with its differences.
+  const conflicts = element("div", { class: "stack" });
   const wasJson = isJson(text);
   let isSaving = false;
 
@@ -40,6 +43,7 @@ export function editForm(base, formatName, { onSaved, onCancel }) {
       return;
     }
     if (wasJson && !isJson(editor.text) && !(await confirmInvalidJson(editor.text))) return;
+    replace(conflicts);
     const hadFocus = document.activeElement === editor;
     isSaving = editor.inert = cancel.disabled = true;
     try {
@@ -47,11 +51,11 @@ export function editForm(base, formatName, { onSaved, onCancel }) {
       if (conflict) {
         replace(warning);
         replace(
-          output,
+          conflicts,
           conflictView(
             conflict,
             value,
-            guarded(output, () => saveOver(conflict)),
+            guarded(errors, () => saveOver(conflict)),
           ),
         );
         return;
@@ -63,14 +67,19 @@ export function editForm(base, formatName, { onSaved, onCancel }) {
       if (hadFocus) editor.focus();
     }
   };
-  const indent = guarded(output, () => {
+  const indent = guarded(errors, () => {
     if (!isJson(editor.text)) throw new Error(`The value is not valid JSON${locateJsonError(editor.text)}.`);
     editor.text = indentJson(editor.text);
   });
   const cancel = button("Cancel", async () => (await confirmDiscard()) && onCancel());
   const node = element(
     "form",
-    { class: "stack editing", onsubmit: guarded(output, () => saveOver(base)), onkeydown: submitOnShortcut },
+    {
+      class: "stack editing",
+      onsubmit: guarded(errors, () => saveOver(base)),
+      oninput: () => replace(errors),
+      onkeydown: submitOnShortcut,
+    },
     warning,
     editor,
     element(
@@ -85,7 +94,8 @@ export function editForm(base, formatName, { onSaved, onCancel }) {
       ),
       element("p", { class: "muted" }, note),
     ),
-    output,
+    errors,
+    conflicts,
   );
   trackDraft(node, () => editor.text !== text);
 
@@ -155,7 +165,13 @@ export function newKeyPanel(folder) {
   });
   const node = element(
     "form",
-    { class: "card stack editing", "aria-label": "New key", onsubmit: create, onkeydown: submitOnShortcut },
+    {
+      class: "card stack editing",
+      "aria-label": "New key",
+      onsubmit: create,
+      oninput: () => replace(output),
+      onkeydown: submitOnShortcut,
+    },
     element("h2", {}, "New key"),
     keyField("Key", name),
     element("div", { class: "field" }, element("span", {}, "Value"), editor, element("p", { class: "muted" }, note)),

@@ -54,7 +54,12 @@ const THEME = cm.EditorView.theme({
   ".cm-collapsedLines": { background: "var(--hover)", color: "var(--muted)", fontFamily: "var(--sans)" },
 });
 
-/** A text editor that keeps every character of its text. */
+/** CodeMirror handles keys such as Backspace, and pasting, without the browser's own "input" event. */
+const REPORT_EDITS = cm.EditorView.updateListener.of(({ docChanged, view }) => {
+  if (docChanged) view.dom.dispatchEvent(new Event("input", { bubbles: true, composed: true }));
+});
+
+/** A text editor that keeps every character of its text. An editable one dispatches "input" for every edit. */
 export class CodeEditor extends HTMLElement {
   #state;
   #view;
@@ -153,7 +158,7 @@ function extensions(text, { label, language, original, isEditable, isHexDump, ke
     THEME,
     !isHexDump && [cm.lineNumbers(), cm.EditorView.lineWrapping],
     language === "auto" ? guessedLanguage(text) : LANGUAGES[language],
-    isEditable && [cm.history(), cm.keymap.of(cm.historyKeymap), cm.bracketMatching()],
+    isEditable && [cm.history(), cm.keymap.of(cm.historyKeymap), cm.bracketMatching(), REPORT_EDITS],
     !keepsPastedCr && cm.EditorView.clipboardInputFilter.of((pasted) => pasted.replaceAll("\r\n", "\n")),
     original !== undefined &&
       cm.unifiedMergeView({

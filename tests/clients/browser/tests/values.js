@@ -284,3 +284,29 @@ exports.fullQuotaIsExplained = async ({ tab, start }) => {
   await tab.press("Save");
   await tab.see(/refuses new data.*--quota-backend-bytes/);
 };
+
+exports.errorBelowTheEditorGoesWithTheNextEdit = async ({ tab, page, start }) => {
+  const member = await start();
+  await member.put("k", "{}");
+  await tab.open(member, "#keys/k");
+  await tab.append(",");
+  await tab.press("Indent JSON");
+  await tab.see("The value is not valid JSON");
+  await tab.value.press("Backspace");
+  await tab.lacks("The value is not valid JSON");
+
+  await page.keyboard.type(" ");
+  await member.put("k", "[]");
+  await tab.press("Save");
+  await tab.see("Not saved: the key was modified");
+  await tab.value.press("Space");
+  await tab.press("Overwrite revision 3");
+  await tab.see("Saved in revision 4");
+
+  await tab.link("New key").click();
+  await page.getByLabel("Key", { exact: true }).fill("k");
+  await tab.press("Create");
+  await tab.see("this key already exists");
+  await page.getByLabel("Key", { exact: true }).fill("other");
+  await tab.lacks("this key already exists");
+};
