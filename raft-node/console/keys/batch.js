@@ -1,9 +1,10 @@
-// Compares imported or restored keys with the stored ones, and writes them in conditional transactions.
+// Compares imported or restored keys with the stored ones, and writes each in a conditional transaction.
 
 import { toBase64 } from "../lib/bytes.js";
 import { formatBytes } from "../lib/format.js";
-import { putIfUnchanged, readRanges, toEntry } from "../lib/kv.js";
+import { putEachIfUnchanged, readRanges, toEntry } from "../lib/kv.js";
 import { Code } from "../lib/rpc.js";
+import { abbreviatedKey } from "../ui/dom.js";
 import { FILE_BYTES_MAX } from "./export-file.js";
 
 /** @typedef {import("../lib/bytes.js").Bytes} Bytes */
@@ -21,8 +22,8 @@ import { FILE_BYTES_MAX } from "./export-file.js";
  */
 
 /**
- * Size of a transaction, within the defaults of --max-txn-ops and --max-request-bytes. If the member has lower limits,
- * it rejects the transaction without executing it, and the transaction is halved.
+ * Size of a request, within the defaults of --max-txn-ops and --max-request-bytes. If the member has lower limits,
+ * it rejects the request without executing it, and the request is halved.
  */
 const BATCH_KEYS_MAX = 128;
 const BATCH_BYTES_MAX = 1 << 20;
@@ -34,9 +35,9 @@ const isReadTooLarge = (error) => error.isTooLarge || error.code === Code.RESOUR
 
 /**
  * Returns the deletions, each with the entry that it deleted. The browser holds as many of them as of an import.
- * @type {(deletions: Deletion[], signal: AbortSignal) => Promise<Deletion[]>}
+ * @type {(deletions: Deletion[], signal: AbortSignal, onProgress?: (count: number) => void) => Promise<Deletion[]>}
  */
-export async function withEntries(deletions, signal) {
+export async function withEntries(deletions, signal, onProgress) {
   const entries = new Map();
   let bytes = 0;
   const read = async (batch) => {
@@ -50,6 +51,7 @@ export async function withEntries(deletions, signal) {
       const limit = formatBytes(FILE_BYTES_MAX);
       throw new Error(`Nothing was restored: the values exceed ${limit}. Select fewer keys, or use "dipperctl undo".`);
     }
+    onProgress?.(deletions.length - incomplete.length + entries.size);
   };
   const incomplete = deletions.filter(({ entry }) => !entry);
   await inBatches(incomplete, ({ key }) => key.length, read, isReadTooLarge);
@@ -78,31 +80,41 @@ export async function planWrites(keys, signal, onProgress) {
 }
 
 /**
- * Applies the steps in order and records their outcomes. Throws at the first failure, or when `signal` has aborted.
- * @type {(steps: Step[], signal: AbortSignal, onProgress: () => void) => Promise<void>}
+ * Applies the steps and records their outcomes. The steps of one request are independent, so it throws after the first
+ * request with a failure, or when `signal` has aborted. `onProgress` receives the number of applied steps.
+ * @type {(steps: Step[], signal: AbortSignal, onProgress: (count: number) => void) => Promise<void>}
  */
 export async function applyWrites(steps, signal, onProgress) {
+  let appliedCount = 0;
+  const markApplied = (step) => {
+    step.outcome = "Applied";
+    appliedCount++;
+  };
   const apply = async (batch) => {
     signal.throwIfAborted();
-    let revision;
-    try {
-      revision = await putIfUnchanged(batch);
-    } catch (error) {
-      if (error.isOutcomeUnknown) for (const step of batch) step.outcome = "Unknown";
-      throw error;
+    // A batch is sent again in halves if one of its values is too large.
+    const pending = batch.filter(({ outcome }) => outcome !== "Applied");
+    if (pending.length === 0) return;
+    const results = await putEachIfUnchanged(pending);
+    const conflicts = [];
+    for (const [at, { response, error }] of results.entries()) {
+      if (response?.succeeded) markApplied(pending[at]);
+      else if (response) conflicts.push(pending[at]);
+      else if (error.isOutcomeUnknown) pending[at].outcome = "Unknown";
     }
-    if (revision === undefined) {
-      // A browser or proxy may have sent the transaction twice, so the conflict can be with its own first attempt.
-      const again = await planWrites(batch.map(({ base, value }) => ({ key: base.key, value })));
-      if (again.some(({ action }) => action !== "Unchanged"))
-        throw new Error("Another client changed one of the keys after the preview.");
-    }
-    for (const step of batch) step.outcome = "Applied";
-    onProgress();
+    // A browser or proxy may have sent the request twice, so a conflict can be with its own first attempt.
+    const again = await planWrites(conflicts.map(({ base, value }) => ({ key: base.key, value })));
+    for (const [at, { action }] of again.entries()) if (action === "Unchanged") markApplied(conflicts[at]);
+    onProgress(appliedCount);
+    const failure = results.find(({ error }) => error);
+    if (failure) throw failure.error;
+    const changed = conflicts.find(({ outcome }) => outcome !== "Applied");
+    if (changed) throw new Error(`Another client changed ${abbreviatedKey(changed.base.key)} after the preview.`);
   };
   await inBatches(
     steps,
-    ({ base, value }) => 2 * base.key.length + value.length,
+    // A transaction names its key 4 times.
+    ({ base, value }) => 4 * base.key.length + value.length,
     apply,
     (error) => error.isTooLarge,
   );

@@ -45,10 +45,28 @@ export async function readHistoryPage(range, from, options) {
 export const isOversized = (error) => /response is too large|need more memory/.test(error.message);
 
 /**
+ * Returns the revision up to which the history of `range` is compacted, which it must be. Only a cancelled watch
+ * reports that.
+ * @type {(range: KeyRange, options: CallOptions) => Promise<bigint>}
+ */
+export const readCompactRevision = async (range, options) =>
+  BigInt((await watchOnce(range, 1n, options)).compact_revision);
+
+/**
+ * Returns the first revision from `from` on that has changed any key, or the current one if there is none.
+ * @type {(from: bigint, options: CallOptions) => Promise<bigint>}
+ */
+export async function readNextUsedRevision(from, options) {
+  // Without a range, the member lists only revisions, and does so for every user.
+  const { changes } = await call("dipper.history.History/RangeHistory", { from_revision: String(from) }, options);
+  return BigInt(changes[0].event.kv.mod_revision);
+}
+
+/**
  * Returns the first response of a watch that has events or reports a compaction.
  * @type {(range: KeyRange, from: bigint, options: CallOptions) => Promise<any>}
  */
-export async function watchOnce(range, from, options) {
+async function watchOnce(range, from, options) {
   const request = { create_request: { ...toRequest(range), start_revision: String(from) } };
   for await (const response of stream("etcdserverpb.Watch/Watch", request, { ...options, bytesMax: NAMES_BYTES_MAX })) {
     if (response.events || response.compact_revision) return response;

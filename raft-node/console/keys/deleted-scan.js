@@ -2,11 +2,13 @@
 //
 // The member reads history only forwards, in pages of a limited size. The scan therefore starts a page some way before
 // the end of the newest unread span of revisions, and adapts that distance to how much a page covers.
+//
+// Keys that move here from another cluster can raise the revision by billions. The scan skips such a gap by bisection.
 
 import { fromBase64 } from "../lib/bytes.js";
 import { isCompacted, toEntry } from "../lib/kv.js";
 import { clip, prefixRange, subtract } from "../lib/ranges.js";
-import { isOversized, readHistoryPage, watchOnce } from "./deleted-page.js";
+import { isOversized, readCompactRevision, readHistoryPage, readNextUsedRevision } from "./deleted-page.js";
 
 /** @typedef {import("../lib/bytes.js").Bytes} Bytes */
 /** @typedef {import("../lib/ranges.js").KeyRange} KeyRange */
@@ -105,6 +107,7 @@ export class DeletionScan {
    */
   async deletedSince(keys, options) {
     const [sorted, deleted] = [keys.toSorted(), new Set()];
+    if (keys.length === 0) return deleted;
     const outdated = new Error("This list is too old to check for newer deletions. Refresh it.");
     for (const range of clip(this.#ranges, { from: sorted[0], to: `${sorted.at(-1)}\0` })) {
       for (let [from, pages] = [this.#newest + 1n, 0]; from; pages++) {
@@ -127,7 +130,7 @@ export class DeletionScan {
       readHistoryPage(range, max(start, range.since), options).catch((error) => {
         throw isCompacted(error) ? Object.assign(error, { range }) : error;
       });
-    const pages = await Promise.all(this.#ranges.map(read));
+    const pages = await Promise.all(this.#ranges.filter(({ since }) => since < to).map(read));
     const end = pages.reduce((least, { next = to }) => min(least, next), to);
     const rest = [
       { from, to: start },
@@ -135,13 +138,34 @@ export class DeletionScan {
     ];
     this.#unread.splice(-1, 1, ...rest.filter((span) => span.from < span.to));
     this.#step = end === to ? min(4n * this.#step, STEP_REVISIONS_MAX) : end - start;
-    for (const change of pages.flatMap(({ changes }) => changes)) this.#record(change, end);
+    const changes = pages.flatMap((page) => page.changes).filter(({ event }) => BigInt(event.kv.mod_revision) < end);
+    for (const change of changes) this.#record(change);
+    if (changes.length === 0 && end === to && from < start) await this.#skipGap(options);
   }
 
-  /** @param {any} change @param {bigint} end The first revision to ignore. */
-  #record({ event, lacksValue, ...origin }, end) {
+  /**
+   * Shortens the newest unread span if it ends in more unused revisions than one page covers.
+   * @param {CallOptions} options
+   */
+  async #skipGap(options) {
+    const span = this.#unread.at(-1);
+    const isUnusedFrom = async (revision) => (await readNextUsedRevision(revision, options)) >= span.to;
+    let low = span.from;
+    let high = span.to - STEP_REVISIONS_MAX;
+    if (high <= low || !(await isUnusedFrom(high))) return;
+    while (high - low > STEP_REVISIONS_FIRST / 2n) {
+      const middle = (low + high) / 2n;
+      if (await isUnusedFrom(middle)) high = middle;
+      else low = middle;
+    }
+    // Compacted revisions look unused too. The span keeps its first revisions, so the next page finds a compaction.
+    span.to = high;
+    this.#step = STEP_REVISIONS_FIRST;
+  }
+
+  /** @param {any} change */
+  #record({ event, lacksValue, ...origin }) {
     const [key, revision] = [fromBase64(event.kv.key), BigInt(event.kv.mod_revision)];
-    if (revision >= end) return;
     if (event.type !== "DELETE") {
       if (event.kv.version === "1") this.#creations.set(key, max(revision, this.#creations.get(key) ?? 0n));
     } else if (!event.prev_kv && !lacksValue) {
@@ -175,12 +199,6 @@ function splitAtArrivals({ ranges, arrivals }) {
   }
   return [...pieces, ...rest.map((range) => ({ ...range, since: FIRST_CHANGE }))];
 }
-
-/**
- * Only a cancelled watch reports the compacted revision.
- * @type {(range: KeyRange, options: CallOptions) => Promise<bigint>}
- */
-const readCompactRevision = async (range, options) => BigInt((await watchOnce(range, 1n, options)).compact_revision);
 
 /** @type {(a: bigint, b: bigint) => bigint} */
 const min = (a, b) => (a < b ? a : b);

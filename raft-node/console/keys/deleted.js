@@ -1,6 +1,7 @@
 // The recently deleted keys of a folder and its subfolders, grouped by the revision that deleted them.
 
 import { formatBytes, formatDuration, formatTime, plural } from "../lib/format.js";
+import { readLastRestore } from "../lib/kv.js";
 import { keyLink } from "../lib/paths.js";
 import { readAuthStatus } from "../lib/permissions.js";
 import { clip, covers, keyRange, prefixRange } from "../lib/ranges.js";
@@ -12,8 +13,8 @@ import { Pager } from "../ui/pager.js";
 import { ValueViewer } from "../values/viewer.js";
 import { withEntries } from "./batch.js";
 import { DeletionScan } from "./deleted-scan.js";
-import { describeOrigin } from "./history.js";
-import { restoreKeys } from "./restore.js";
+import { describeOrigin, describeRestore } from "./history.js";
+import { isLock, restoreKeys } from "./restore.js";
 
 /** @typedef {import("../lib/bytes.js").Bytes} Bytes */
 /** @typedef {import("./deleted-scan.js").Deletion} Deletion */
@@ -29,11 +30,13 @@ export function deletedPanel(folder, signal) {
   const status = element("div", { class: "stack" });
   const omissions = element("div", { class: "stack" });
   const errors = element("div");
+  const preparation = element("div");
   const list = deletionList(folder, signal, () => renderTools());
   let part, writable, scan, running;
 
+  const showPreparation = (text) => patch(preparation, text && notice("info", text));
   const restore = guarded(errors, async () => {
-    if (await restoreKeys(list.selected(), scan, signal)) start();
+    if (await restoreKeys(list.selected(), scan, signal, showPreparation)) start();
   });
   const renderTools = () => {
     const { length } = list.selected();
@@ -60,7 +63,8 @@ export function deletedPanel(folder, signal) {
       scan ??= new DeletionScan(part, BigInt((await readAuthStatus(options)).revision));
       await scan.advance(options, () => showProgress(` revision ${scan.span.oldest}`));
       const period = await describePeriod(scan, options);
-      patch(status, summary(scan, period, part, advance));
+      const lastRestore = scan.compactRevision && (await readLastRestore(options));
+      patch(status, summary(scan, { period, lastRestore }, part, advance));
       list.show(scan.results().deletions, writable);
     } catch (error) {
       if (options.signal.aborted) return;
@@ -81,6 +85,7 @@ export function deletedPanel(folder, signal) {
       { class: "card stack", "aria-label": "Recently deleted" },
       toolbar,
       errors,
+      preparation,
       status,
       omissions,
       list.node,
@@ -100,9 +105,10 @@ export function deletedPanel(folder, signal) {
 
 /**
  * Says what the scan found, how far back it looked, and why it stopped there.
- * @type {(scan: DeletionScan, period: string, part: import("../lib/scope.js").Part, advance: () => void) => unknown[]}
+ * @type {(scan: DeletionScan, history: {period: string, lastRestore?: import("../lib/kv.js").Restore},
+ *   part: import("../lib/scope.js").Part, advance: () => void) => unknown[]}
  */
-function summary(scan, period, { isPartial, arrivals }, advance) {
+function summary(scan, { period, lastRestore }, { isPartial, arrivals }, advance) {
   const { deletions, recreatedCount } = scan.results();
   const { oldest, newest } = scan.span;
   const found = deletions.length > 0 ? plural(deletions.length, "deleted key") : "No deleted keys";
@@ -113,8 +119,11 @@ function summary(scan, period, { isPartial, arrivals }, advance) {
   if (scan.isBlocked) {
     limit = ["An earlier revision deleted more keys than the console can list. Restore those with ", undo, "."];
   } else if (scan.isComplete && scan.compactRevision) {
-    const compacted = `The history up to revision ${scan.compactRevision} is compacted. `;
-    limit = [compacted, undo, " can restore older keys from an archive."];
+    const isRestored = lastRestore?.revision === String(scan.compactRevision);
+    const cause = isRestored
+      ? describeRestore(lastRestore)
+      : `The history up to revision ${scan.compactRevision} is compacted.`;
+    limit = [cause, " ", undo, " can restore older keys from an archive."];
   } else if (scan.isComplete) {
     limit = ["That is the cluster's whole history."];
   }
@@ -244,7 +253,7 @@ function keyRow(folder, deletion, checkbox, canWrite, signal) {
         "summary",
         { class: "change" },
         element("span", { class: "grow" }, keyText(key.slice(folder.length) || key)),
-        entry?.lease && element("span", { class: "badge" }, "Had a lease"),
+        entry?.lease && element("span", { class: "badge" }, isLock(entry) ? "Lock or election" : "Had a lease"),
         !canWrite && element("span", { class: "badge" }, "Read-only"),
         entry && element("span", { class: "muted" }, formatBytes(entry.value.length)),
       ),

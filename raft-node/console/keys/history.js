@@ -2,17 +2,18 @@
 
 import { escapeBytes, fromBase64, toBase64 } from "../lib/bytes.js";
 import { formatBytes, formatTime } from "../lib/format.js";
-import { putOneIfUnchanged, toEntry } from "../lib/kv.js";
+import { isRetained, putOneIfUnchanged, readLastRestore, toEntry } from "../lib/kv.js";
 import { call } from "../lib/rpc.js";
 import { formDialog, toast } from "../ui/dialog.js";
 import { button, element, guarded, notice, patch, replace, segmented } from "../ui/dom.js";
 import { diffView, ValueViewer } from "../values/viewer.js";
-import { isLeaseAlive } from "./restore.js";
+import { isLeaseAlive, isLock, WHY_LOCKS_STAY_DELETED } from "./restore.js";
 
 /** @typedef {import("../lib/bytes.js").Bytes} Bytes */
 /** @typedef {import("../lib/kv.js").Entry} Entry */
 /** @typedef {{current: () => Entry | undefined, onWritten: () => void, reload: () => void}} Owner */
 /** @typedef {import("../lib/scope.js").Arrival} Arrival */
+/** @typedef {import("../lib/kv.js").Restore} Restore */
 
 const CHANGES_PER_PAGE = 10;
 const [WITH_CURRENT, WITH_PREVIOUS, VALUE] = ["Diff with current", "Diff with previous", "Value"];
@@ -33,18 +34,21 @@ export function historyPanel(key, owner) {
     const own = changes.filter(({ event }) => BigInt(event.kv.mod_revision) > BigInt(arrival?.revision ?? 0));
     return { changes: own, more: more && own.length === changes.length };
   };
-  const append = ({ changes, more }, canWrite) => {
+  /** Adds the restore with which the history begins, if this is the last page. */
+  const withRestore = async (page, options) =>
+    page.more ? page : { ...page, restore: await findRestore(key, options) };
+  const append = ({ changes, more, restore }, canWrite) => {
     const own = list;
     // The oldest update holds the value that it replaced, even if the revision that wrote it has been compacted.
     const oldest = changes.at(-1)?.event;
     if (!more && oldest?.prev_kv && oldest.type !== "DELETE") changes.push({ event: { kv: oldest.prev_kv } });
-    own.append(...changes.map((change) => changeView(key, change, canWrite, owner)));
+    own.append(...changes.map((change) => changeView(key, change, restore, canWrite, owner)));
     const older = guarded(errors, async () => {
-      const page = await read(changes.at(-1).event.kv.mod_revision);
+      const page = await withRestore(await read(changes.at(-1).event.kv.mod_revision), {});
       own.dataset.isExtended = "true";
       if (own === list) append(page, canWrite);
     });
-    const end = explainEnd(changes.at(-1), own.firstChild !== null || owner.current()?.exists, arrival);
+    const end = explainEnd(changes.at(-1), own.firstChild !== null || owner.current()?.exists, arrival, restore);
     patch(footer, more ? button("Show older", older) : element("p", { class: "muted" }, end));
   };
   const reset = () => {
@@ -77,12 +81,13 @@ export function historyPanel(key, owner) {
       const page = await read("0", options);
       const version = `${page.changes[0]?.event.kv.mod_revision ?? modRevision}/${canWrite}`;
       if (version === shownVersion) return;
+      const complete = await withRestore(page, options);
       // Do not replace a list that the user is working with.
       if (list.querySelector("[open], :focus") || list.dataset.isExtended) {
         patch(newer, button("Show newer changes", showNewer));
       } else {
         reset();
-        append(page, canWrite);
+        append(complete, canWrite);
       }
       shownVersion = version;
     },
@@ -90,15 +95,30 @@ export function historyPanel(key, owner) {
 }
 
 /**
- * Says why the history ends at `oldest`, or why it is empty.
- * @type {(oldest: any | undefined, hasExisted: boolean, arrival?: Arrival) => string}
+ * Returns the restore with which the history of `key` begins, unless a compaction or a move has followed it.
+ * @type {(key: Bytes, options: object) => Promise<Restore | undefined>}
  */
-function explainEnd(oldest, hasExisted, arrival) {
+async function findRestore(key, options) {
+  const last = await readLastRestore(options);
+  return last && (await isRetained(key, BigInt(last.revision), options)) ? last : undefined;
+}
+
+/**
+ * Says why the history ends at `oldest`, or why it is empty.
+ * @type {(oldest: any | undefined, hasExisted: boolean, arrival?: Arrival, restore?: Restore) => string}
+ */
+function explainEnd(oldest, hasExisted, arrival, restore) {
+  // This comes first, because a restored key can be at version 1 although the restore has discarded later ones.
+  if (restore) return describeRestore(restore);
   if (oldest?.event.kv.version === "1") return "The history goes back to the key's creation.";
   if (arrival) return `Older changes were compacted, or made before the move here at revision ${arrival.revision}.`;
   if (oldest || hasExisted) return "Older changes were removed by a compaction.";
   return "No history: the key never existed, or was deleted before the last compaction.";
 }
+
+/** @type {(restore: Restore) => string} */
+export const describeRestore = ({ revision, time_ms }) =>
+  `A restore of the cluster at ${formatTime(Number(time_ms))} discarded the history up to revision ${revision}.`;
 
 /**
  * Says who made a change, if that is known.
@@ -109,15 +129,19 @@ export const describeOrigin = ({ user, client, is_expiry }) =>
     ? "by lease expiry"
     : [user && `by ${escapeBytes(fromBase64(user))}`, client && `from ${client}`].filter(Boolean).join(" ");
 
-/** @type {(key: Bytes, change: any, canWrite: boolean, owner: Owner) => HTMLElement} */
-function changeView(key, change, canWrite, owner) {
+/** @type {(key: Bytes, change: any, restore: Restore | undefined, canWrite: boolean, owner: Owner) => HTMLElement} */
+function changeView(key, change, restore, canWrite, owner) {
   const { event, time_ms } = change;
   const isDeletion = event.type === "DELETE";
   const version = toEntry(key, isDeletion ? undefined : event.kv);
   const previous = event.prev_kv && toEntry(key, event.prev_kv);
-  const action = isDeletion ? "Deleted" : version.version === "1" ? "Created" : "Updated";
+  const revision = BigInt(event.kv.mod_revision);
+  let action = isDeletion ? "Deleted" : version.version === "1" ? "Created" : "Updated";
+  if (restore && revision > BigInt(restore.replaced_revision ?? 0) && revision <= BigInt(restore.revision)) {
+    action = "Restored from a backup";
+  }
   const summary = [
-    element("b", {}, `Revision ${event.kv.mod_revision}`),
+    element("b", {}, `Revision ${revision}`),
     element("span", { class: "grow" }, `${action} ${describeOrigin(change)}`),
     !isDeletion && element("span", { class: "muted" }, formatBytes(version.value.length)),
     isDeletion && !previous && element("span", { class: "muted" }, "Value compacted"),
@@ -168,9 +192,11 @@ function versionView(version, previous, canWrite, owner) {
     const isCurrent = current.modRevision === version.modRevision;
     const modes = [current.exists && !isCurrent && WITH_CURRENT, previous && WITH_PREVIOUS, VALUE].filter(Boolean);
     const mode = chosen ?? modes[0];
-    const canRestore = canWrite && !(current.exists && current.value === version.value);
+    const isReleasedLock = isLock(version) && !current.exists;
+    const canRestore = canWrite && !isReleasedLock && !(current.exists && current.value === version.value);
     replace(
       effect,
+      isReleasedLock && `This key belongs to a lock or an election, so it stays deleted. ${WHY_LOCKS_STAY_DELETED}`,
       canRestore &&
         current.exists &&
         `Restoring replaces the current value (revision ${current.modRevision}, ${formatBytes(current.value.length)}).`,

@@ -97,7 +97,7 @@ export function importDialog({ read, write, moves }) {
     trackDraft(progress, () => true);
     let failure;
     try {
-      await applyWrites(steps, signal, () => (progress.value = steps.findIndex(({ outcome }) => !outcome)));
+      await applyWrites(steps, signal, (count) => (progress.value = count));
     } catch (error) {
       failure = error.name === "AbortError" ? "You stopped the import." : describeError(error);
     }
@@ -207,8 +207,8 @@ function report(steps, failure) {
       "li",
       {},
       `${label}: ${plural(list.length, "key")}, `,
-      list.length > 1 && [keyText(list[0].base.key), " to "],
-      keyText(list.at(-1).base.key),
+      list.length > 1 && "starting with ",
+      keyText(list[0].base.key),
     );
   return element(
     "div",

@@ -1,8 +1,12 @@
 // Reads of keys, and conditional writes. The console never writes a key without comparing its revision.
+//
+// A comparison does not detect a restore: a missing key may still be missing, and a folder may have gained keys with
+// old revisions. But a restore compacts every revision before it. Each write therefore also reads at a revision that is
+// known to be in the page's history, which makes the member reject the whole transaction after a restore.
 
 import { fromBase64, toBase64 } from "./bytes.js";
 import { clip, END, toRequest } from "./ranges.js";
-import { call, write } from "./rpc.js";
+import { abandonCluster, call, writeChecked, writeEachChecked } from "./rpc.js";
 
 /** @typedef {import("./bytes.js").Bytes} Bytes */
 /** @typedef {import("./format.js").Int64} Int64 */
@@ -21,8 +25,22 @@ import { call, write } from "./rpc.js";
  * @property {Int64 | undefined} lease
  */
 
+/**
+ * A finished restore. It wrote the revisions after `replaced_revision`, up to `revision`.
+ * @typedef {{replaced_revision?: Int64, revision: Int64, time_ms: Int64}} Restore
+ */
+
+/** @typedef {{base: Entry, value: Bytes, lease?: Int64}} Put */
+
 const RANGE = "etcdserverpb.KV/Range";
 const TXN = "etcdserverpb.KV/Txn";
+/** A restore before cluster version 11 leaves no record, but raises the revision by at least this much. */
+const RESTORE_RAISE = 1_000_000_000n;
+/** A write is repeated if a compaction has overtaken it. */
+const WRITE_ATTEMPTS_MAX = 5;
+
+/** The newest revision up to which the cluster is known not to have been restored since the page was loaded, or 0. */
+let confirmedRevision = 0n;
 
 /** @type {(key: Bytes, kv?: any) => Entry} */
 export const toEntry = (key, kv) => ({
@@ -88,39 +106,89 @@ export async function readChanges(range, fromRevision, options) {
 /** @type {(error: Error) => boolean} */
 export const isCompacted = (error) => /required revision has been compacted/.test(error.message);
 
-/** @type {(entry: Entry) => object} */
-const isUnchanged = ({ key, modRevision }) => ({
-  key: toBase64(key),
-  target: "MOD",
-  result: "EQUAL",
-  mod_revision: modRevision,
-});
+/**
+ * Returns whether `key` can still be read at `revision`.
+ * @type {(key: Bytes, revision: bigint, options?: CallOptions) => Promise<boolean>}
+ */
+export async function isRetained(key, revision, options) {
+  try {
+    await call(RANGE, countAt(key, revision), options);
+    return true;
+  } catch (error) {
+    if (isCompacted(error)) return false;
+    throw error;
+  }
+}
+
+/** @type {(options?: CallOptions) => Promise<Restore | undefined>} */
+export const readLastRestore = async (options) =>
+  (await call("dipper.history.History/ListRestores", {}, options)).restores?.at(-1);
 
 /**
- * Writes all values in one transaction if every key is still as in `base`. An existing key keeps its lease, and a new
- * key gets `lease`. Returns the new revision, or undefined if a key has changed and nothing was written.
- * @type {(puts: {base: Entry, value: Bytes, lease?: Int64}[]) => Promise<Int64 | undefined>}
+ * Fails if the cluster was restored or replaced since the page was loaded. The user must be able to read `key`.
+ * @type {(key: Bytes, options?: CallOptions) => Promise<void>}
  */
-export async function putIfUnchanged(puts) {
-  const { succeeded, header } = await write(TXN, {
-    compare: puts.map(({ base }) => isUnchanged(base)),
-    success: puts.map(({ base, value, lease }) => ({
-      request_put: { key: toBase64(base.key), value: toBase64(value), ignore_lease: base.exists, lease },
-    })),
-  });
-  return succeeded ? header.revision : undefined;
+export async function confirmHistory(key, options) {
+  const known = confirmedRevision;
+  // The response also tells `call` of a restore that has left a record.
+  const revision = BigInt((await call(RANGE, countAt(key, 0n), options)).header.revision);
+  const hasLeapt = known > 0n && revision - known >= RESTORE_RAISE;
+  // Keys that move here can raise the revision as much, but the history stays.
+  if (hasLeapt && !(await isRetained(key, known, options))) abandonCluster("a restored cluster: its history is gone");
+  if (revision > confirmedRevision) confirmedRevision = revision;
 }
 
 /**
- * Writes one value like `putIfUnchanged`. Returns the key's state if that is a conflict, and otherwise the revision
- * since which the key has the value. `isRepeat` is set if it had that already, as when the browser or the user has sent
- * the write again because its response was lost.
- * @type {(put: {base: Entry, value: Bytes, lease?: Int64})
- *   => Promise<{conflict?: Entry, revision?: Int64, isRepeat?: boolean}>}
+ * Returns whether a page that sees the cluster at `revision` must call `confirmHistory` before it shows keys.
+ * @type {(revision: Int64) => boolean}
+ */
+export const isHistoryInDoubt = (revision) =>
+  confirmedRevision === 0n || BigInt(revision) - confirmedRevision >= RESTORE_RAISE;
+
+/** @type {(key: Bytes, revision: bigint) => object} */
+const countAt = (key, revision) => ({ key: toBase64(key), count_only: true, revision: String(revision) });
+
+/**
+ * Returns a transaction that runs `operations` if `base` is unchanged and all `conditions` hold. It fails as compacted
+ * if the cluster is restored after the last `confirmHistory`. Its first response is that of this guard.
+ * @type {(base: Entry, operations: object[], conditions?: object[]) => object}
+ */
+function guardedTxn({ key, modRevision }, operations, conditions = []) {
+  const isUnchanged = { key: toBase64(key), target: "MOD", result: "EQUAL", mod_revision: modRevision };
+  const guard = { request_range: countAt(key, confirmedRevision) };
+  return { compare: [...conditions, isUnchanged], success: [guard, ...operations], failure: [guard] };
+}
+
+/**
+ * Sends a `guardedTxn`, and returns its response without that of the guard.
+ * @type {(base: Entry, operations: object[], conditions?: object[]) => Promise<any>}
+ */
+async function writeIfUnchanged(base, operations, conditions) {
+  for (let attempt = 1; ; attempt++) {
+    await confirmHistory(base.key);
+    try {
+      const response = await writeChecked(TXN, guardedTxn(base, operations, conditions));
+      return { ...response, responses: response.responses.slice(1) };
+    } catch (error) {
+      if (!isCompacted(error) || attempt === WRITE_ATTEMPTS_MAX) throw error;
+    }
+  }
+}
+
+/** @type {(put: Put) => object} */
+const putOperation = ({ base, value, lease }) => ({
+  request_put: { key: toBase64(base.key), value: toBase64(value), ignore_lease: base.exists, lease },
+});
+
+/**
+ * Writes a value if the key is still as in `base`. An existing key keeps its lease, and a new key gets `lease`. Returns
+ * the key's state if that is a conflict, and otherwise the revision since which the key has the value. `isRepeat` is
+ * set if it had that already, as when the browser or the user has sent the write again because its response was lost.
+ * @type {(put: Put) => Promise<{conflict?: Entry, revision?: Int64, isRepeat?: boolean}>}
  */
 export async function putOneIfUnchanged(put) {
-  const revision = await putIfUnchanged([put]);
-  if (revision !== undefined) return { revision };
+  const { succeeded, header } = await writeIfUnchanged(put.base, [putOperation(put)]);
+  if (succeeded) return { revision: header.revision };
   const latest = await readEntry(put.base.key);
   const hasLease = put.base.exists || latest.lease === put.lease;
   if (latest.exists && latest.value === put.value && hasLease) return { revision: latest.modRevision, isRepeat: true };
@@ -128,12 +196,28 @@ export async function putOneIfUnchanged(put) {
 }
 
 /**
+ * Writes each value whose key is still as in `base`, and returns each result. Throws only if nothing was written.
+ *
+ * Each key gets a revision of its own. Kubernetes resumes a watch after the last revision that it has seen, so it would
+ * miss the other keys of that revision.
+ * @type {(puts: Put[], attempt?: number) => Promise<import("./rpc.js").TxnResult[]>}
+ */
+export async function putEachIfUnchanged(puts, attempt = 1) {
+  await confirmHistory(puts[0].base.key);
+  const results = await writeEachChecked(puts.map((put) => guardedTxn(put.base, [putOperation(put)])));
+  const isOvertaken = ({ error }) => error !== undefined && isCompacted(error);
+  const overtaken = puts.filter((_, at) => isOvertaken(results[at]));
+  if (overtaken.length === 0 || attempt === WRITE_ATTEMPTS_MAX) return results;
+  const repeated = await putEachIfUnchanged(overtaken, attempt + 1).catch((error) => overtaken.map(() => ({ error })));
+  return results.map((result) => (isOvertaken(result) ? repeated.shift() : result));
+}
+
+/**
  * Deletes a key if it is still as in `base`, and returns whether it is gone. An earlier attempt may have deleted it.
  * @type {(base: Entry) => Promise<boolean>}
  */
 export async function deleteIfUnchanged(base) {
-  const success = [{ request_delete_range: { key: toBase64(base.key) } }];
-  const { succeeded } = await write(TXN, { compare: [isUnchanged(base)], success });
+  const { succeeded } = await writeIfUnchanged(base, [{ request_delete_range: { key: toBase64(base.key) } }]);
   return succeeded || !(await readEntry(base.key)).exists;
 }
 
@@ -146,10 +230,8 @@ export async function deleteIfUnchanged(base) {
 export async function deleteRangesIfUnchanged(ranges, revision, witness) {
   const requests = ranges.map(toRequest);
   const isOlder = (range) => ({ ...range, target: "MOD", result: "LESS", mod_revision: String(BigInt(revision) + 1n) });
-  const { succeeded, responses } = await write(TXN, {
-    compare: [...requests.map(isOlder), isUnchanged(witness)],
-    success: requests.map((range) => ({ request_delete_range: range })),
-  });
+  const deletes = requests.map((range) => ({ request_delete_range: range }));
+  const { succeeded, responses } = await writeIfUnchanged(witness, deletes, requests.map(isOlder));
   if (!succeeded) return undefined;
   return responses.reduce((sum, response) => sum + BigInt(response.response_delete_range.deleted ?? 0), 0n);
 }

@@ -1,8 +1,10 @@
 // RPCs to the member that serves the page, in the JSON gateway's format.
 
+import { toBase64 } from "./bytes.js";
 import { readLabel } from "./cluster.js";
 import { currentCondition, setCondition } from "./condition.js";
 import { explainError } from "./errors.js";
+import { encodeTxn } from "./txn-encoding.js";
 
 /**
  * @typedef {object} CallOptions
@@ -12,6 +14,8 @@ import { explainError } from "./errors.js";
  * @property {number} [timeoutMs] Maximum time without any bytes from the member.
  * @property {number} [bytesMax] Size of the response beyond which the call fails with RESOURCE_EXHAUSTED.
  */
+
+/** @typedef {{response?: any, error?: RpcError}} TxnResult */
 
 /** gRPC status codes. */
 export const Code = {
@@ -33,10 +37,13 @@ const ALIVE_FOR_MS = 6000;
 /** A write that fails with one of these codes may have been applied. */
 const AMBIGUOUS = new Set([Code.CANCELLED, Code.UNKNOWN, Code.DEADLINE_EXCEEDED, Code.INTERNAL, Code.UNAVAILABLE]);
 const AUTH_STATUS = "etcdserverpb.Auth/AuthStatus";
+const OPERATIONS = "dipper.operations.Operations/Stream";
 /** The revision in a response to one of these methods never decreases within a cluster. */
 const LINEARIZABLE = new Set([AUTH_STATUS, "etcdserverpb.KV/Range", "etcdserverpb.KV/Txn"]);
 /** The header with a mark of the history that the page has seen. A member that lacks the mark responds with "other". */
 const HISTORY = "dipper-history";
+/** The header of a rejection whose token predates its user's password. */
+const PASSWORD_CHANGED = "x-dipper-password-changed";
 /** Time for which a slow response is remembered. */
 const SLOW_FOR_MS = 30_000;
 const ANONYMOUS = { user: "", token: "", isForStatus: false };
@@ -45,6 +52,8 @@ const ANONYMOUS = { user: "", token: "", isForStatus: false };
 let credentials = ANONYMOUS;
 /** Increases when a user logs out or is replaced by another. */
 let sessionNumber = 0;
+/** The latest token that was rejected because its user has a new password. */
+let outdatedToken;
 let promptLogin = async () => false;
 let clockOffsetMs = 0;
 /** The ID of the cluster that the page shows, once it is known. */
@@ -90,18 +99,62 @@ export const call = (method, request = {}, options = {}) =>
 
 /**
  * Checks the cluster and sends a write. It cannot be cancelled, and is never retried if it may have been applied.
- * @type {(method: string, request: object) => Promise<any>}
+ * `check` runs just before each attempt, so also after a login, and throws to prevent the write.
+ * @type {(method: string, request: object, check?: () => Promise<void>) => Promise<any>}
  */
-export const write = (method, request) =>
+export const write = (method, request, check) =>
   withLogin(async () => {
     await callOnce(AUTH_STATUS, {}, {});
-    try {
-      return await callOnce(method, request, { timeoutMs: WRITE_TIMEOUT_MS });
-    } catch (error) {
-      error.isOutcomeUnknown = !(error instanceof RpcError) || AMBIGUOUS.has(error.code);
-      throw error;
-    }
+    await check?.();
+    return writeOnce(method, request);
   });
+
+/**
+ * Sends a write like `write`, for a caller that has just checked the cluster with a linearizable request.
+ * @type {(method: string, request: object) => Promise<any>}
+ */
+export const writeChecked = (method, request) => withLogin(() => writeOnce(method, request));
+
+/**
+ * Sends independent transactions in one request, like `writeChecked`. The member runs them concurrently, each in a
+ * revision of its own. Returns the result of each, or throws if the member has rejected the whole request.
+ * @type {(txns: object[]) => Promise<TxnResult[]>}
+ */
+export const writeEachChecked = (txns) =>
+  withLogin(async () => {
+    throwIfSwitched();
+    const operations = txns.map((txn, id) => ({ id, txn: toBase64(encodeTxn(txn)) }));
+    const results = new Map();
+    let interruption;
+    try {
+      for await (const { outcomes = [] } of stream(OPERATIONS, { operations }, { timeoutMs: WRITE_TIMEOUT_MS })) {
+        for (const { id = 0, txn, failure } of outcomes) {
+          const error = failure && asWriteError(new RpcError(failure.code, failure.message));
+          results.set(Number(id), { response: txn, error });
+        }
+        if (results.size === txns.length) break;
+      }
+    } catch (error) {
+      if (!asWriteError(error).isOutcomeUnknown && results.size === 0) throw error;
+      error.isOutcomeUnknown = true;
+      interruption = error;
+    }
+    return txns.map((_, id) => results.get(id) ?? { error: interruption });
+  });
+
+/** @type {(method: string, request: object) => Promise<any>} */
+async function writeOnce(method, request) {
+  throwIfSwitched();
+  try {
+    return await callOnce(method, request, { timeoutMs: WRITE_TIMEOUT_MS });
+  } catch (error) {
+    throw asWriteError(error);
+  }
+}
+
+/** @type {(error: Error) => Error & {isOutcomeUnknown: boolean}} */
+const asWriteError = (error) =>
+  Object.assign(error, { isOutcomeUnknown: !(error instanceof RpcError) || AMBIGUOUS.has(error.code) });
 
 /** @type {(send: () => Promise<any>, isBackground?: boolean) => Promise<any>} */
 async function withLogin(send, isBackground) {
@@ -142,6 +195,15 @@ async function callOnce(method, request, options) {
   }
   throwIfSwitched();
   return response;
+}
+
+/**
+ * Throws, and makes every later RPC fail too, because the page's address now leads to `other`.
+ * @type {(other: string) => never}
+ */
+export function abandonCluster(other) {
+  switchedTo ||= other;
+  throwIfSwitched();
 }
 
 function throwIfSwitched() {
@@ -190,6 +252,7 @@ async function* post(method, request, { signal, isForStatus, timeoutMs = READ_TI
     const startMs = performance.now();
     const response = await fetch(`rpc/${method}`, { method: "POST", headers, body, signal: connection.signal });
     clockOffsetMs = Date.parse(response.headers.get("date")) - Date.now() || 0;
+    if (response.headers.has(PASSWORD_CHANGED)) outdatedToken = headers.authorization;
     if (!response.ok) throw parseError(response.status, await response.text());
     const mark = response.headers.get(HISTORY);
     if (mark !== "other") historyMark = mark ?? historyMark;
@@ -294,8 +357,11 @@ export function logOut() {
 }
 
 /** Explains why the member has rejected the logged-in user's token. */
-export const whyRejected = () =>
-  credentials.isForStatus ? "A login without a quorum is valid only for the Overview." : "Your session has expired.";
+export function whyRejected() {
+  if (credentials.isForStatus) return "A login without a quorum is valid only for the Overview.";
+  if (credentials.token === outdatedToken) return "Your password has been changed.";
+  return "Your session has expired, or your user was deleted.";
+}
 
 /** Returns the name of the logged-in user, or "". */
 export const currentUser = () => credentials.user;

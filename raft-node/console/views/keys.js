@@ -1,5 +1,6 @@
 // The Keys page: a folder on the left, and on the right a key, the form for a new one, or the deleted keys.
 
+import { confirmHistory, isHistoryInDoubt } from "../lib/kv.js";
 import { deletedLink, folderLink, newKeyLink, parentOf, parseKeysPath } from "../lib/paths.js";
 import { clip, covers, prefixRange } from "../lib/ranges.js";
 import { isSame, partOf, readScope } from "../lib/scope.js";
@@ -43,6 +44,7 @@ export function keysView(root, signal) {
   // Polling the revision is cheaper than a watch, which would send every value written anywhere below the folder.
   const refreshNow = keepFresh(signal, async (options) => {
     const scope = await readScope(options);
+    if (scope.read.length > 0 && isHistoryInDoubt(scope.revision)) await confirmHistory(scope.read[0].from, options);
     options.signal.throwIfAborted();
     patch(actions, folderActions(folder, scope, errors, signal));
     const isLoaded = isSame(scope, loadedScope);

@@ -14,6 +14,8 @@ const { promisify } = require("node:util");
 const TIMEOUT_MS = 30_000;
 const TXN_OPS_MAX = 128;
 const PASSWORD = "secret";
+/** The URL to which Import and Recently deleted send their writes. */
+const BATCH_WRITES = "**/rpc/dipper.operations.Operations/Stream";
 
 /** @typedef {string | Buffer} Bytes Strings are encoded as UTF-8. */
 /** @typedef {(cleanUp: () => unknown) => void} Defer */
@@ -81,6 +83,13 @@ class Member {
     return promisify(execFile)(program, [`--endpoints=${this.url}`, ...args], { timeout: TIMEOUT_MS });
   }
 
+  /** Saves a snapshot, and returns a function that restores it into a running cluster, by default this one. */
+  async backUp() {
+    const snapshot = path.join(this.directory, "backup.db");
+    await this.ctl("snapshot", "save", snapshot);
+    return (target = this) => target.ctl("restore", "--yes", `--undo-dir=${target.directory}`, snapshot);
+  }
+
   /** Moves a prefix to another cluster. @param {string} prefix @param {Member} destination @param {string[]} flags */
   move(prefix, destination, ...flags) {
     return this.ctl("move", "--yes", `--prefix=${prefix}`, ...flags, destination.url);
@@ -128,6 +137,12 @@ class Member {
   async dump(prefix) {
     const { kvs = [] } = await this.call("kv/range", prefixRange(prefix));
     return kvs.map(({ key, value = "" }) => ({ key, value }));
+  }
+
+  /** Asserts that no two keys with a prefix were written in the same revision. @param {string} prefix */
+  async expectOwnRevisions(prefix) {
+    const { kvs } = await this.call("kv/range", { ...prefixRange(prefix), keys_only: true });
+    assert.equal(new Set(kvs.map((kv) => kv.mod_revision)).size, kvs.length);
   }
 
   /** Adds a user with a role of the same name. @param {string} name @param {object[]} permissions */
@@ -240,6 +255,7 @@ async function freeUrls(count) {
 
 module.exports = {
   base64,
+  BATCH_WRITES,
   freeUrls,
   PASSWORD,
   prefixRange,

@@ -12,6 +12,8 @@
 //! A site that points its own DNS name at this member would count as same-origin (DNS rebinding). Plaintext requests
 //! must therefore name a known host in their `Host` header.
 
+use std::sync::Arc;
+
 use tonic::{
     Status,
     codegen::http::{self, HeaderName, HeaderValue, Method, StatusCode, header},
@@ -35,6 +37,8 @@ const FROM_CONSOLE: &str = "x-dipper-console";
 /// Header with the ID of the cluster that the page shows. A load balancer or a tunnel can start to lead to another
 /// cluster while the page is open, and that cluster must not execute the page's requests.
 const EXPECTED_CLUSTER: &str = "x-dipper-cluster";
+/// Header of a rejection whose token predates its user's password. etcd's error is the same as for an expired token.
+const PASSWORD_CHANGED: &str = "x-dipper-password-changed";
 
 /// Embeds files of `raft-node/console` as `(name, content)`, and the Kubernetes schema that `dipperctl` uses too.
 macro_rules! embed {
@@ -82,6 +86,7 @@ static FILES: &[(&str, &str)] = embed![
     "lib/ranges.js",
     "lib/rpc.js",
     "lib/scope.js",
+    "lib/txn-encoding.js",
     "main.js",
     "styles/base.css",
     "styles/views.css",
@@ -207,8 +212,7 @@ async fn route<M: Admin>(
             );
             return gateway::error_response(&Status::failed_precondition(why));
         }
-        // A browser ignores the boundaries of chunks.
-        return gateway::handle_post(context, rpc, request, bytes_max, gateway::Delimiting::Plain).await;
+        return forward(context, rpc, request, bytes_max).await;
     }
     if name == "cluster" && request.method() == Method::GET {
         let view = context.member.view();
@@ -222,6 +226,29 @@ async fn route<M: Admin>(
         Some(_) => page(StatusCode::METHOD_NOT_ALLOWED, PLAIN, "Method Not Allowed\n"),
         None => page(StatusCode::NOT_FOUND, PLAIN, "The console has no such file.\n"),
     }
+}
+
+/// Passes an RPC to the gateway, and marks a rejection that a new password has caused.
+async fn forward<M: Admin>(
+    context: Context<M>,
+    rpc: Rpc,
+    request: http::Request<Incoming>,
+    bytes_max: usize,
+) -> HttpResponse {
+    let member = Arc::clone(&context.member);
+    let token = request.headers().get(header::AUTHORIZATION).cloned();
+    // A browser ignores the boundaries of chunks.
+    let mut response = gateway::handle_post(context, rpc, request, bytes_max, gateway::Delimiting::Plain).await;
+    if response.status() == StatusCode::UNAUTHORIZED
+        && let Some(token) = token
+        && member
+            .tokens()
+            .predates_password(member.view().auth(), token.as_bytes())
+    {
+        let headers = response.headers_mut();
+        headers.insert(PASSWORD_CHANGED, HeaderValue::from_static("true"));
+    }
+    response
 }
 
 fn content_type(name: &str) -> &'static str {

@@ -3,7 +3,7 @@
 
 const assert = require("node:assert/strict");
 const { isDeepStrictEqual } = require("node:util");
-const { prefixRange } = require("../member.js");
+const { BATCH_WRITES, prefixRange } = require("../member.js");
 
 const HISTORY = "**/rpc/dipper.history.History/RangeHistory";
 
@@ -25,12 +25,13 @@ exports.deletedFolderIsRestoredWithoutOverwriting = async ({ tab, page, start })
   await tab.see("Skipped: 1 key created again meanwhile, starting with d/sub/1");
   await member.put("d/sub/99", "during the dialog");
   await tab.press("Restore 148 keys", tab.dialog);
-  await tab.see("Stopped after 128 of 148 keys. Another client changed");
-  await tab.confirm("Restore 19 keys");
-  await tab.see("Restored 147 keys");
+  await tab.see("Stopped after 147 of 148 keys. Another client changed d/sub/99");
+  await tab.see("Skipped: 2 keys created again meanwhile");
+  await tab.confirm("Cancel");
   const kept = { "d/sub/0": "before the list", "d/sub/1": "before the dialog", "d/sub/99": "during the dialog" };
   for (const [key, value] of pairs) await member.expect(key, kept[key] ?? value);
   await member.expect("d/on-purpose", undefined);
+  await member.expectOwnRevisions("d/");
   await tab.see("1 deleted key");
   await page.getByText("on-purpose").click();
   await tab.see("unwanted");
@@ -38,8 +39,9 @@ exports.deletedFolderIsRestoredWithoutOverwriting = async ({ tab, page, start })
 
 exports.restoredKeyGetsALiveLeaseBackAndIsOtherwiseSkipped = async ({ tab, page, start }) => {
   const member = await start();
-  for (const ID of ["1", "2"]) await member.call("lease/grant", { ID, TTL: 3600 });
-  await member.put("alive", "a", "1");
+  const alive = "-9007199254740993";
+  for (const ID of [alive, "2"]) await member.call("lease/grant", { ID, TTL: 3600 });
+  await member.put("alive", "a", alive);
   await member.put("ended", "b", "2");
   await member.delete("alive");
   await member.call("lease/revoke", { ID: "2" });
@@ -49,7 +51,7 @@ exports.restoredKeyGetsALiveLeaseBackAndIsOtherwiseSkipped = async ({ tab, page,
   await tab.see("1 key will get the old lease back");
   await tab.see("1 key had a lease that has ended");
   await tab.confirm("Restore 1 key");
-  assert.equal((await member.entry("alive")).lease, "1");
+  assert.equal((await member.entry("alive")).lease, alive);
   await member.expect("ended", undefined);
 
   await tab.see("1 deleted key");
@@ -170,4 +172,52 @@ exports.listOlderThanACompactionRestoresNothing = async ({ tab, page, start }) =
   await member.call("kv/compaction", { revision: await member.put("z", "") });
   await tab.press("Restore 1 key");
   await tab.see("This list is too old");
+};
+
+exports.keyOfALockIsNotRestored = async ({ tab, page, start }) => {
+  const member = await start();
+  for (const ID of ["255", "-26", "7"]) await member.call("lease/grant", { ID, TTL: 3600 });
+  const leases = { "l/ff": "255", "l/-1a": "-26", "l/7": "7", "l/off": "255", "l/1a": undefined };
+  for (const [key, lease] of Object.entries(leases)) await member.put(key, "v", lease);
+  await member.call("lease/revoke", { ID: "7" });
+  await member.call("kv/deleterange", prefixRange("l/"));
+  await tab.open(member, "#keys/l/?deleted");
+  await page.getByLabel("Select all").check();
+  await tab.press("Restore 5 keys");
+  await tab.see(/Skipped: 3 keys of a lock or an election.*could take the lock from its present holder/);
+  await tab.lacks("Restore without a lease");
+  await tab.confirm("Restore 2 keys");
+  assert.deepEqual(
+    (await member.dump("l/")).map(({ key }) => atob(key)),
+    ["l/1a", "l/off"],
+  );
+};
+
+exports.restoreShowsItsProgressFromTheStartAndCanBeStopped = async ({ tab, page, start }) => {
+  const member = await start();
+  await member.putAll(Array.from({ length: 200 }, (_, at) => [`d/${at}`, ""]));
+  await member.call("kv/deleterange", prefixRange("d/"));
+  await tab.open(member, "#keys/d/?deleted");
+  await page.getByLabel("Select all").check();
+  let gate = Promise.withResolvers();
+  const hold = (route) => gate.promise.then(() => route.fallback());
+  await page.route("**/rpc/etcdserverpb.KV/Txn", hold);
+  await page.route(BATCH_WRITES, hold);
+  await tab.press("Restore 200 keys");
+  await tab.see("Compared 0 of 200 keys");
+  gate.resolve();
+  await tab.see("This creates 200 keys");
+  await tab.lacks("Compared");
+
+  gate = Promise.withResolvers();
+  const write = page.waitForRequest(BATCH_WRITES);
+  await tab.press("Restore 200 keys", tab.dialog);
+  await tab.see("Restored 0 of 200 keys");
+  await write;
+  await tab.press("Stop");
+  gate.resolve();
+  await tab.see("Stopped after 128 of 200 keys.");
+  assert.equal((await member.dump("d/")).length, 128);
+  await tab.confirm("Restore 72 keys");
+  await tab.see("Restored 200 keys");
 };

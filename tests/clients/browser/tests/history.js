@@ -132,3 +132,15 @@ exports.valueFromBeforeTheCompactionIsRestored = async ({ tab, page, start }) =>
   await tab.see("Restored the value");
   await member.expect("k", "good");
 };
+
+exports.versionOfALockIsNotRestored = async ({ tab, page, start }) => {
+  const member = await start();
+  await member.call("lease/grant", { ID: "9007199254740993", TTL: 3600 });
+  const key = "lock/20000000000001";
+  const revision = await member.put(key, "", "9007199254740993");
+  await member.delete(key);
+  await tab.open(member, `#keys/${key}`);
+  await expand(page, revision);
+  await tab.see("belongs to a lock or an election, so it stays deleted");
+  await tab.lacks("Restore this version");
+};

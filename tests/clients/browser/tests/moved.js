@@ -145,3 +145,27 @@ exports.overviewAndLeasesNameAMove = async ({ tab, page, start }) => {
   await tab.see("This cluster still stores the old copy of keys that have moved");
   assert.ok(!(await page.content()).includes(PODS));
 };
+
+exports.deletedKeysAreFoundAcrossAGapInTheRevisions = async ({ tab, page, start }) => {
+  const [[origin, destination], source] = await Promise.all([startClusters(start), start()]);
+  // A restore into an empty cluster raises its revision by 1,000,000,000.
+  const restore = await origin.backUp();
+  await restore(source);
+  await destination.put("before", "first value");
+  const compacted = await destination.put("before", "old value");
+  await destination.delete("before");
+  await tab.open(destination, "#keys/?deleted");
+  await tab.see("1 deleted key");
+  await source.move(PODS, destination);
+  await tab.see(`The keys with the prefix ${PODS} moved here at revision`);
+  await tab.see(/1 deleted key in revisions 2 to \d{10} .*whole history/);
+
+  await destination.delete(`${PODS}web`);
+  await destination.call("kv/compaction", { revision: compacted });
+  await tab.press("Refresh");
+  await tab.see(`The history up to revision ${compacted} is compacted`);
+  await page.getByLabel("Select all").check();
+  await tab.press("Restore 2 keys");
+  await tab.confirm("Restore 2 keys");
+  for (const key of ["before", `${PODS}web`]) await destination.expect(key, "old value");
+};

@@ -2,7 +2,7 @@
 // Export and import.
 
 const assert = require("node:assert/strict");
-const { base64, prefixRange } = require("../member.js");
+const { base64, BATCH_WRITES, prefixRange } = require("../member.js");
 
 const name = (at) => `d/${String(at).padStart(3, "0")}`;
 const fileOf = (pairs) =>
@@ -56,9 +56,10 @@ exports.exportAndImportKeepBytesWithinServerLimits = async ({ tab, page, start }
   await tab.press("Import 152 keys");
   await tab.see("Imported 152 keys");
   assert.deepEqual(await target.dump("d/"), expected);
+  await target.expectOwnRevisions("d/");
 };
 
-exports.interruptedImportReportsWhatWasApplied = async ({ tab, start }) => {
+exports.interruptedImportReportsWhatWasApplied = async ({ tab, page, start }) => {
   const member = await start();
   const pairs = Array.from({ length: 400 }, (_, at) => [name(at), "imported"]);
   await tab.open(member, "#keys/");
@@ -67,37 +68,57 @@ exports.interruptedImportReportsWhatWasApplied = async ({ tab, start }) => {
   await tab.see("400 to create");
   await member.put(name(200), "theirs");
   await tab.press("Import 400 keys");
-  await tab.see("stopped after 128 of 400 keys. Another client changed");
-  await tab.see("Applied: 128 keys, d/000 to d/127");
-  await tab.see("Not applied: 272 keys, d/128 to d/399");
-  assert.equal((await member.dump("d/")).length, 129);
+  await tab.see("stopped after 255 of 400 keys. Another client changed d/200");
+  await tab.see("Applied: 255 keys, starting with d/000");
+  await tab.see("Not applied: 145 keys, starting with d/200");
+  assert.equal((await member.dump("d/")).length, 256);
   await member.expect(name(200), "theirs");
 
   await tab.chooseImport(fileOf(pairs));
   await tab.dialog.getByLabel("Overwrite existing keys").check();
-  await tab.see("271 to create, 1 to overwrite, 128 unchanged");
-  await tab.interceptWrite((route) => route.fetch().then(() => route.abort()));
-  await tab.press("Import 272 keys");
-  await tab.see("Outcome unknown: 128 keys, d/128 to d/255");
-  await tab.see("Not applied: 144 keys, d/256 to d/399");
+  await tab.see("144 to create, 1 to overwrite, 255 unchanged");
+  await page.route(BATCH_WRITES, (route) => route.fetch().then(() => route.abort()), { times: 1 });
+  await tab.press("Import 145 keys");
+  await tab.see("Outcome unknown: 128 keys, starting with d/200");
+  await tab.see("Not applied: 17 keys, starting with d/383");
 
   await tab.chooseImport(fileOf([...pairs, ["d/too-large", "x".repeat(3_000_000)]]));
-  await tab.press("Import 145 keys");
-  await tab.see(/stopped after 144 of 145 keys.*--max-request-bytes/);
+  await tab.press("Import 18 keys");
+  await tab.see(/stopped after 17 of 18 keys.*--max-request-bytes/);
   await tab.see("Not applied: 1 key, d/too-large");
   assert.deepEqual(await member.dump("d/"), JSON.parse(fileOf(pairs)).kvs);
 };
 
-exports.importSurvivesAResentTransaction = async ({ tab, start }) => {
+exports.importSurvivesAResentTransaction = async ({ tab, page, start }) => {
   const member = await start();
   await tab.open(member, "#keys/");
   await tab.press("Import");
   await tab.chooseImport(fileOf([["a", "1"]]));
   await tab.see("1 to create");
-  await tab.interceptWrite((route) => route.fetch().then(() => route.continue()));
+  await page.route(BATCH_WRITES, (route) => route.fetch().then(() => route.continue()));
   await tab.press("Import 1 key");
   await tab.see("Imported 1 key");
   assert.equal((await member.entry("a")).version, "1");
+};
+
+exports.importReportsEachKeyOfAFailedRequest = async ({ tab, page, start }) => {
+  const member = await start("--max-request-bytes=100000");
+  await tab.open(member, "#keys/");
+  await tab.press("Import");
+  await tab.chooseImport(fileOf(["a", "b", "c"].map((key) => [key, key === "b" ? "x".repeat(150_000) : ""])));
+  await tab.press("Import 3 keys");
+  await tab.see(/stopped after 2 of 3 keys.*--max-request-bytes/);
+  await tab.see("Not applied: 1 key, b");
+
+  await tab.chooseImport(fileOf(["d", "e", "f"].map((key) => [key, ""])));
+  await page.route(BATCH_WRITES, async (route) => {
+    const lines = (await (await route.fetch()).text()).trim().split("\n");
+    const outcomes = lines.flatMap((line) => JSON.parse(line).result.outcomes).filter(({ id }) => id === "1");
+    await route.fulfill({ body: `${JSON.stringify({ result: { outcomes } })}\n` });
+  });
+  await tab.press("Import 3 keys");
+  await tab.see("Applied: 1 key, e");
+  await tab.see("Outcome unknown: 2 keys, starting with d");
 };
 
 exports.importRejectsInvalidFiles = async ({ tab, start }) => {
