@@ -1,5 +1,9 @@
 // Opens the view that the URL fragment names.
+//
+// A page cannot remove entries from the browser's history, and a fragment can name a key. Each entry therefore records
+// its user, and loses all but the name of its view when another user returns to it.
 
+import { currentUser } from "./lib/rpc.js";
 import { clusterBadge, followCluster, setPageTitle } from "./ui/cluster.js";
 import { replace } from "./ui/dom.js";
 import { session } from "./ui/session.js";
@@ -32,8 +36,7 @@ let shownUrl = location.href;
 
 function route() {
   shownUrl = location.href;
-  const [, requested, path = ""] = /^#([^/]*)\/?(.*)$/s.exec(location.hash) ?? [];
-  const name = VIEWS.has(requested) ? requested : "overview";
+  const { name, path } = parseFragment();
   if (current?.name !== name) {
     closeView();
     for (const link of document.querySelectorAll("header nav a")) {
@@ -47,19 +50,34 @@ function route() {
   current.navigate?.(path);
 }
 
+function parseFragment() {
+  const [, requested, path = ""] = /^#([^/]*)\/?(.*)$/s.exec(location.hash) ?? [];
+  return { name: VIEWS.has(requested) ? requested : "overview", path };
+}
+
+/** Makes the current entry of the browser's history the current user's, and returns whether it was another user's. */
+function claimEntry() {
+  const owner = history.state?.user;
+  const isForeign = Boolean(owner) && owner !== currentUser();
+  history.replaceState({ user: currentUser() }, "", isForeign ? `#${parseFragment().name}` : location.href);
+  return isForeign;
+}
+
 function closeView() {
   current?.controller.abort();
   current = undefined;
   replace(root);
 }
 
+// This precedes "hashchange". It also comes when a link to the current fragment replaces the entry.
+addEventListener("popstate", claimEntry);
 addEventListener("hashchange", async () => {
   if (hasUnsavedWork()) {
     // A fragment change cannot be cancelled, so undo it until the user has decided.
     const target = location.href;
-    history.replaceState(null, "", shownUrl);
+    history.replaceState(history.state, "", shownUrl);
     if (document.querySelector("dialog[open]") || !(await confirmDiscard())) return;
-    history.replaceState(null, "", target);
+    history.replaceState(history.state, "", target);
   }
   route();
 });
@@ -70,8 +88,10 @@ function reopenView() {
 }
 
 session.addEventListener("rejection", reopenView);
+// After a reload, the entry may be that of another user.
+session.addEventListener("login", () => claimEntry() && reopenView());
 session.addEventListener("logout", () => {
-  history.replaceState(null, "", `#${current.name}`);
+  history.replaceState({ user: currentUser() }, "", `#${current.name}`);
   reopenView();
 });
 

@@ -168,7 +168,7 @@ exports.nextUserGetsNothingOfThePreviousOne = async ({ tab, page, start }) => {
   await tab.append(" draft");
   await member.call("auth/user/changepw", { name: "admin", password: "changed" });
   await tab.press("Save");
-  await tab.see("Log in again", tab.dialog);
+  await tab.see("Your password has been changed. Log in again", tab.dialog);
   const writes = [];
   page.on("request", (request) => request.postData()?.includes("request_put") && writes.push(request));
   await tab.logIn("ann");
@@ -183,6 +183,40 @@ exports.nextUserGetsNothingOfThePreviousOne = async ({ tab, page, start }) => {
   await member.call("auth/user/delete", { name: "ann" });
   await tab.see("Log in again", tab.dialog);
   await tab.lacks("public");
+};
+
+exports.backShowsNoKeyOfThePreviousUser = async ({ tab, page, start }) => {
+  const member = await startWithUsers(start);
+  const expectAfter = async (move, fragment) => {
+    await move();
+    await until(`the fragment is ${fragment}`, () => page.evaluate((hash) => location.hash === hash, fragment));
+  };
+  await tab.open(member, "#keys/secret/first");
+  await tab.logIn("admin");
+  for (const name of ["second", "third", "plan"]) {
+    await tab.open(member, `#keys/secret/${name}`);
+    await page.getByRole("heading", { name }).waitFor();
+    // A link to the current fragment replaces the entry in the browser's history.
+    await page.evaluate(() => location.assign(location.href));
+  }
+  await tab.link("Leases").click();
+  await expectAfter(() => page.goBack(), "#keys/secret/plan");
+  await tab.see("value of secret/plan");
+  await tab.press("Log out");
+  await tab.logIn("ann");
+  await expectAfter(() => page.goBack(), "#keys");
+  await tab.seeList(["public/"]);
+  await tab.lacks("secret");
+
+  // A reload forgets the users, but not the browser's history.
+  await page.reload();
+  await tab.logIn("ann");
+  await expectAfter(() => page.goBack(), "#keys");
+  await tab.lacks("secret");
+
+  await tab.open(member, "#keys/public/plan");
+  await tab.see("value of public/plan");
+  await expectAfter(() => page.reload().then(() => tab.logIn("admin")), "#keys");
 };
 
 exports.usersAndRolesAreManaged = async ({ tab, page, start }) => {
