@@ -27,6 +27,8 @@ type controlPlane struct {
 	port      int
 	store     *store
 	api       *process
+	// Further flags of the first API server.
+	apiFlags []string
 	// All but the API server and KWOK.
 	others []*process
 	kwok   *process
@@ -99,7 +101,7 @@ func (c *controlPlane) start(ctx context.Context) error {
 }
 
 func (c *controlPlane) startAPI(ctx context.Context) error {
-	api, err := c.launchAPI("kube-apiserver", c.port)
+	api, err := c.launchAPI("kube-apiserver", c.port, c.apiFlags...)
 	if err != nil {
 		return err
 	}

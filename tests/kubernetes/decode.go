@@ -70,7 +70,7 @@ func decode(ctx context.Context, dipper programs, binaries string) error {
 		return err
 	}
 	defer client.Close()
-	tools := &undoTrial{store: member, plane: plane}
+	tools := &undoTrial{trial: &trial{store: member, plane: plane}}
 	objects, err := captureObjects(ctx, tools, client)
 	if err != nil {
 		return err

@@ -5,7 +5,7 @@
 //	kubernetes move  takes it from etcd to Dipper and back while it is used
 //	kubernetes split moves pods, leases and events to their own clusters under two API servers
 //	kubernetes restore  takes it back to a time with `dipperctl restore`, while it runs
-//	kubernetes undo  deletes a namespace, compacts, and restores it with `dipperctl undo`
+//	kubernetes undo  deletes a namespace of 3,000 objects in three ways, and restores it with `dipperctl undo`
 //	kubernetes decode  compares `dipperctl get --decode` with kubectl
 //	kubernetes fill  starts an API server on many large pods, over members with a memory limit
 package main
@@ -63,6 +63,7 @@ func run(ctx context.Context, arguments []string) error {
 	nodes := flags.Int("nodes", 10, "how many nodes KWOK plays")
 	pods := flags.Int("pods", 50, "how many pods the test runs")
 	podBytes := flags.Int("pod-bytes", 12_000, "size of each pod, for fill")
+	undos := flags.Int("undos", 3, "how often the namespace is deleted and restored, for undo")
 	memory := flags.Int("memory-mib", 512, "memory limit of each member, for fill")
 	if err := flags.Parse(arguments[1:]); err != nil {
 		return err
@@ -82,7 +83,7 @@ func run(ctx context.Context, arguments []string) error {
 	case "restore":
 		return restore(ctx, over[0], *binaries, *nodes, *pods)
 	case "undo":
-		return undo(ctx, over[0], *binaries, *nodes)
+		return undo(ctx, over[0], *binaries, *nodes, *undos)
 	case "decode":
 		return decode(ctx, over[0], *binaries)
 	case "fill":
@@ -93,7 +94,7 @@ func run(ctx context.Context, arguments []string) error {
 }
 
 // begin starts a store and a control plane over it. What it gives back stops them and removes their data.
-func begin(ctx context.Context, over programs, binaries string) (*store, *controlPlane, func(), error) {
+func begin(ctx context.Context, over programs, binaries string, apiFlags ...string) (*store, *controlPlane, func(), error) {
 	directory, err := os.MkdirTemp("", "dipper-kubernetes-")
 	if err != nil {
 		return nil, nil, nil, err
@@ -106,6 +107,7 @@ func begin(ctx context.Context, over programs, binaries string) (*store, *contro
 	}
 	plane, err := newControlPlane(binaries, directory, store)
 	if err == nil {
+		plane.apiFlags = apiFlags
 		err = plane.start(ctx)
 	}
 	end := func() {

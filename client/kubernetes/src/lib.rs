@@ -4,12 +4,17 @@
 //! decoders read one table of fields, and must produce the texts in `tests/fixtures`.
 
 mod decoder;
+pub mod layout;
+mod object;
 mod schema;
 mod yaml;
 
 use std::fmt;
 
-pub use self::yaml::Line;
+pub use self::{
+    object::{Object, Owner, Stored, text_at},
+    yaml::Line,
+};
 
 const MAGIC: &[u8] = b"k8s\0";
 const ENCRYPTED_MAGIC: &[u8] = b"k8s:enc:";

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use kubernetes::{Undecodable, decode};
+use kubernetes::{Object, Undecodable, decode, layout, text_at};
 use proptest::{collection::vec, prelude::*, sample::Index, test_runner::RngSeed};
 use saphyr_parser::{Event, Parser, ScalarStyle};
 use serde_json::Value;
@@ -79,6 +79,47 @@ fn objects_of_an_api_server_match_kubectl() {
         kinds.insert(actual["kind"].to_string());
     }
     assert!(kinds.len() >= 30, "{kinds:?}");
+}
+
+#[test]
+fn metadata_and_directories_of_an_api_servers_objects_match_kubectl() {
+    for (case, stored) in cases(OBJECTS) {
+        let (kubectl, object) = (&case["kubectl"], Object::read(&stored.clone().into()).unwrap());
+        assert_eq!(kubectl["kind"], object.kind);
+        assert_eq!(kubectl["metadata"]["uid"], object.uid);
+        assert_eq!(object.is_custom(), object.kind == "Widget");
+        assert!(!object.is_terminating);
+        let namespace = text_at(&stored, &["metadata", "namespace"]);
+        assert_eq!(kubectl["metadata"]["namespace"].as_str(), namespace.as_deref());
+        if let Some(path) = case["key"].as_str().unwrap().strip_prefix(layout::DEFAULT_ROOT) {
+            let (directory, rest) = path.split_at(layout::directory_in(path.as_bytes()).unwrap().len());
+            assert_eq!(rest.split_once('/').map(|(first, _)| first), namespace.as_deref());
+            let stem = &object.kind.to_lowercase()[..object.kind.len() - 1];
+            assert!(layout::resource_in(directory).starts_with(stem), "{path}");
+        }
+    }
+}
+
+#[test]
+fn owners_and_deletion_are_read_from_protobuf() {
+    let owner = field(
+        13,
+        &[field(1, b"ReplicaSet"), field(3, b"web"), field(4, b"u1")].concat(),
+    );
+    let metadata = [field(5, b"u2"), field(9, &[8, 1]), owner].concat();
+    let kind = [field(1, b"v1"), field(2, b"Pod")].concat();
+    let pod = [b"k8s\0".to_vec(), field(1, &kind), field(2, &field(1, &metadata))].concat();
+    let decoded = text(&pod).unwrap().unwrap();
+    assert!(
+        decoded.contains("deletionTimestamp") && decoded.contains("ownerReferences"),
+        "{decoded}"
+    );
+    let object = Object::read(&pod.into()).unwrap();
+    assert!(object.is_terminating);
+    assert_eq!(
+        [&object.uid, &object.owners[0].name, &object.owners[0].uid],
+        ["u2", "web", "u1"]
+    );
 }
 
 #[test]

@@ -49,7 +49,7 @@ pub use self::{
     history_hash::HistoryHash,
     import::{Import, Imported, index_in, members_in, users_in},
     loads::Loads,
-    rules::{LeasePolicy, ShortLeases},
+    rules::{LeasePolicy, ShortLeases, is_lock},
     status::{Status, live_rows},
     summary::{Summary, Tally},
 };

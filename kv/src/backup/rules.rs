@@ -149,7 +149,7 @@ impl<E: Engine> Rules<E> {
 
 /// Returns whether the holder of `lease` holds or awaits a lock or a leadership with `key`. etcd's clients and servers
 /// name such a key after the lease.
-pub(super) fn is_lock(key: &[u8], lease: i64) -> bool {
+pub fn is_lock(key: &[u8], lease: i64) -> bool {
     let sign = if lease < 0 { "-" } else { "" };
     lease != 0 && key.ends_with(format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes())
 }

@@ -1,7 +1,8 @@
 //! `make-mirror`: copies the keys under a prefix to another cluster, then mirrors every change to them.
 //!
 //! The changes of one revision are applied atomically, unless they exceed the limits of one transaction. Queued
-//! revisions share a transaction as long as no key appears in it twice.
+//! revisions share a transaction as long as no key appears in it twice, and so do the keys of the first copy. That ends
+//! with the first Kubernetes object, because an informer resumes its watch after the revision of its last object.
 //!
 //! Leases, users and revision numbers are not copied. Use a snapshot for a complete copy.
 
@@ -87,6 +88,7 @@ impl MakeMirror {
             to: to.into(),
             ops_max: usize::try_from(self.max_txn_ops).unwrap_or(usize::MAX),
             pending: PendingTxn::default(),
+            has_objects: false,
             mirrored: Arc::default(),
         };
         // Probe the destination once, so that a misconfiguration fails now. Later writes would retry forever.
@@ -156,6 +158,8 @@ struct Mirror {
     to: Bytes,
     ops_max: usize,
     pending: PendingTxn,
+    /// Whether a value was a Kubernetes object.
+    has_objects: bool,
     /// Number of changes applied at the destination.
     mirrored: Arc<AtomicU64>,
 }
@@ -222,11 +226,13 @@ impl Mirror {
     }
 
     /// Adds one revision's `changes` to the pending transaction. Sends the pending transaction first if `changes` would
-    /// not fit or would repeat one of its keys. A revision that is too large for one transaction is split.
+    /// not fit, would repeat one of its keys, or may be Kubernetes'. A revision that is too large for one transaction is split.
     async fn add(&mut self, changes: Vec<Change>) -> Result<(), Failure> {
         let bytes = changes.iter().map(Change::size).sum();
         let has_duplicate_key = changes.iter().any(|change| self.pending.keys.contains(&change.key));
-        if has_duplicate_key || !self.has_capacity(changes.len(), bytes) {
+        let mut values = changes.iter().filter_map(|change| change.value.as_ref());
+        self.has_objects = self.has_objects || values.any(|value| kubernetes::Stored::read(value).is_some());
+        if self.has_objects || has_duplicate_key || !self.has_capacity(changes.len(), bytes) {
             self.send().await?;
         }
         for change in changes {

@@ -69,3 +69,21 @@ fn check_destination_outage(kind: &Kind) {
     await_equal(&from, &to);
     assert!(mirror.0.try_wait().unwrap().is_none(), "make-mirror exited");
 }
+
+#[test]
+fn mirror_gives_each_kubernetes_object_its_own_revision() {
+    let (source, destination) = (start(&Kind::Dipper, 1), start(&Kind::Dipper, 1));
+    let (from, to) = (source.address(0), destination.address(0));
+    for index in 0..20 {
+        let object = format!(r#"{{"apiVersion":"v1","kind":"Pod","metadata":{{"uid":"{index}"}}}}"#);
+        ctl(from, &["put", &format!("/registry/pods/shop/{index}"), &object]);
+    }
+    let mut mirror = Command::new(DIPPERCTL);
+    mirror
+        .args(["--endpoints", from, "make-mirror", to])
+        .stderr(Stdio::null());
+    let _mirror = KillOnDrop(mirror.spawn().unwrap());
+    await_equal(from, to);
+    let status: serde_json::Value = serde_json::from_slice(&ctl(to, &["get", "any", "-w", "json"])).unwrap();
+    assert_eq!(status["header"]["revision"], 21);
+}

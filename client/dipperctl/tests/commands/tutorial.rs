@@ -191,7 +191,7 @@ impl Tutorial {
         std::thread::sleep(Duration::from_secs(1));
         self.check("date");
         self.check("put");
-        self.await_archived("1 to 8");
+        self.await_archived("1 to 9");
         self.check("snapshot list");
         let restore = self.next("restore");
         let output = self.shell.run(&restore.command);

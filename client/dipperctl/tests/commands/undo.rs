@@ -1,6 +1,7 @@
 //! `dipperctl undo`, reading the archive with `history` and `get --at`, and the commands of docs/operate/recover.md.
 
 mod named_archive;
+mod namespace;
 mod wrong_clock;
 
 use std::{
@@ -140,7 +141,7 @@ impl Fixture {
         alarm("ACTIVATE");
         let (_, stderr) = self.run(1, line);
         alarm("DEACTIVATE");
-        assert_contains(&stderr, "database space exceeded. The undo stopped after");
+        assert_contains(&stderr, "database space exceeded. The undo stopped");
         stderr.lines().last().unwrap().trim().to_owned()
     }
 }
@@ -248,6 +249,59 @@ async fn undo_skips_keys_whose_lease_is_gone_unless_told_to_restore_them_without
 }
 
 #[tokio::test]
+async fn undo_gives_each_key_its_own_revision() {
+    let member = Fixture::start(Kind::Dipper, &[]);
+    let puts: Vec<String> = (0..600).map(|index| format!("a/{index}=1")).collect();
+    let revision = member.write(&puts.join(" ")).await;
+    let before = member.state().await;
+    member.client.delete("a/").prefix().await.unwrap();
+    let start = member.write("a/0=2 a/new=2 a/newer=2").await;
+    member.run(0, &format!("dipperctl undo --prefix a/ --revision {revision} --yes"));
+    assert!(member.state().await == before);
+    assert_eq!(member.write("").await, start + 602);
+}
+
+#[tokio::test]
+async fn undo_leaves_locks_and_the_keys_of_short_leases_alone() {
+    let member = Fixture::start(Kind::Dipper, &[]);
+    let grant = async |ttl| member.client.lease_grant(ttl).await.unwrap().id;
+    let put = async |key: &str, value: &'static str, lease| {
+        member.client.put(key.to_owned(), value).lease(lease).await.unwrap();
+    };
+    let (short, long, former, holder) = (grant(300).await, grant(301).await, grant(1000).await, grant(1000).await);
+    let (released, held) = (format!("lock/{former:x}"), format!("lock/{holder:x}"));
+    for (key, lease) in [
+        ("leader", short),
+        ("registered", short),
+        ("event", long),
+        (&released, former),
+    ] {
+        put(key, "old", lease).await;
+    }
+    let revision = member.write("taken=old").await;
+    member.write(&format!("registered {released}")).await;
+    let later = [
+        ("leader", short),
+        ("joined", short),
+        ("taken", short),
+        ("event", long),
+        (&held, holder),
+    ];
+    for (key, lease) in later {
+        put(key, "new", lease).await;
+    }
+    let undo = format!("dipperctl undo --prefix '' --revision {revision} --drop-expired-leases --yes");
+    let (output, _) = member.run(0, &undo);
+    assert_contains(&output, "belong to a short lease, a lock or an election: 5.");
+    let expected = format!("event=old joined=new leader=new {held}=new registered=old taken=new");
+    assert_eq!(member.state().await, expected);
+
+    member.client.lease_revoke(former).await.unwrap();
+    assert_contains(&member.run(0, &undo).0, &format!("skip \"{released}\" (a lock"));
+    assert_eq!(member.state().await, expected);
+}
+
+#[tokio::test]
 async fn key_that_the_user_may_not_write_does_not_stop_the_others() {
     let member = Fixture::start(Kind::Dipper, &["--bcrypt-cost=4"]);
     let lease = member.client.lease_grant(1000).await.unwrap().id;
@@ -307,9 +361,10 @@ async fn assert_undo_respects_request_limits(kind: Kind) {
 async fn interrupted_undo_resumes_without_overwriting_later_changes() {
     let member = Fixture::start(Kind::Dipper, &[]);
     let revision = member.write("p=1 q=1 r=1 s=1").await;
-    // The first transaction only deletes, which a full cluster allows.
-    let strays = (0..127).fold(member.client.txn(), |txn, index| txn.then_put(format!("a{index}"), "2"));
-    strays.await.unwrap();
+    // The first batch only deletes, which a full cluster allows.
+    for index in 0..512 {
+        member.client.put(format!("a{index}"), "2").await.unwrap();
+    }
     member.write("p=2 q r s").await;
     let resume = member.interrupted(&format!("dipperctl undo --prefix '' --revision {revision} --yes"));
     assert_eq!(member.state().await, "p=2");
@@ -322,14 +377,14 @@ async fn interrupted_undo_resumes_without_overwriting_later_changes() {
         "Check --endpoints",
     );
     member.client.compact(member.write("a0=3 p=3").await).await.unwrap();
-    assert_contains(&member.run(1, &resume).0, "Restored 130 of 131 keys");
+    assert_contains(&member.run(1, &resume).0, "Restored 515 of 516 keys");
     assert_eq!(member.state().await, "a0=3 p=3 q=1 r=1 s=1");
     assert_contains(&member.run(6, &resume).1, "A finished undo deletes its plan");
 
-    // This is the plan that a lost response leaves: the transaction was applied, but not recorded.
+    // This is the plan that a lost response leaves: the batch was applied, but not recorded.
     fs::write(path, unfinished).unwrap();
     let latest = member.write("q r=4").await;
-    assert_contains(&member.run(1, &resume).0, "Restored 128 of 131 keys");
+    assert_contains(&member.run(1, &resume).0, "Restored 513 of 516 keys");
     assert_eq!(member.state().await, "a0=3 p=3 r=4 s=1");
     assert_eq!(member.write("").await, latest);
 }
@@ -477,7 +532,7 @@ async fn documented_undo_commands_work() {
                 .replace("s3://bucket/prefix", &member.archive())
                 .replace("/var/tmp/dipperctl-undo-Xq3fA9", &plan);
             commands_run += 1;
-            if args.starts_with("undo --prefix") && !args.contains("--dry-run") {
+            if args.starts_with("undo --") && !args.contains("--resume") && !args.contains("--dry-run") {
                 member.run_on_terminal(0, &args, "true", "y");
             } else {
                 let (output, _) = member.run(0, &format!("dipperctl {args}"));

@@ -9,11 +9,11 @@
 
 use bytes::Bytes;
 use dipper_client::{Client, Code, Error, mvccpb::KeyValue};
+use kubernetes::layout::{self, DEFAULT_ROOT};
 use proto::Prefixes;
 
 use crate::{failure::Failure, report, retry::retry};
 
-const DEFAULT_ROOT: &str = "/registry/";
 /// Maximum number of slashes in a root.
 const ROOT_DEPTH_MAX: usize = 6;
 const DEFINITIONS: &str = "apiextensions.k8s.io/customresourcedefinitions/";
@@ -102,15 +102,7 @@ impl Resource {
 
     /// Returns the directory of its objects below the root.
     fn directory(self) -> String {
-        let directory = match self.name {
-            "endpoints" => "services/endpoints",
-            "ingresses" => "ingress",
-            "nodes" => "minions",
-            "replicationcontrollers" => "controllers",
-            "services" => "services/specs",
-            name => name,
-        };
-        format!("{directory}/")
+        layout::directory_of(self.name)
     }
 }
 

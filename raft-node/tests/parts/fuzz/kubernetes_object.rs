@@ -9,6 +9,8 @@ const LIMIT: Limit = Limit {
 };
 
 pub fn run(input: &[u8]) {
+    let value = bytes::Bytes::copy_from_slice(input);
+    LIMIT.peak(input, || kubernetes::Stored::read(&value));
     let Some(Ok(lines)) = LIMIT.peak(input, || kubernetes::decode(input)) else {
         return;
     };

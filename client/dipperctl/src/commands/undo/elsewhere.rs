@@ -10,6 +10,7 @@ use dipper_client::{
 use kv::auth::KeyRanges;
 use proto::{KeyRange, Prefixes};
 
+use super::cursor::Bounds;
 use crate::{
     failure::Failure,
     output::{go_format::quoted, print_note, shell, timestamp},
@@ -33,7 +34,7 @@ pub struct Arguments<'a> {
     pub moment: Moment,
     pub revision: i64,
     pub location: &'a Location,
-    pub flags: Vec<&'static str>,
+    pub flags: Vec<String>,
 }
 
 impl Elsewhere {
@@ -71,7 +72,7 @@ impl Elsewhere {
     }
 
     /// Returns the `key` and `range_end` of each part of the range that is left.
-    pub fn parts(&self) -> Vec<(Bytes, Bytes)> {
+    pub fn parts(&self) -> Vec<Bounds> {
         let moved = Prefixes::new(self.moved.iter().map(|moved| moved.prefix.clone()));
         let left_out = KeyRanges::new(moved.ranges().chain(self.arrived.ranges()));
         let end = self.range.to();
@@ -110,7 +111,7 @@ impl Elsewhere {
                     Moment::Revision(_) => "--to=TIME".to_owned(),
                 });
             }
-            words.extend(arguments.flags.iter().map(|flag| (*flag).to_owned()));
+            words.extend(arguments.flags.iter().cloned());
             let words: Vec<String> = words.iter().map(|word| shell::quote(word)).collect();
             let fallback = match (is_before, &arguments.location.from) {
                 (true, Some(_)) => String::new(),

@@ -5,29 +5,34 @@
 //!                                    +-- diff --> plan (a file) --> confirmation --> apply
 //!   current keys --------------------+
 //! ```
-//! The plan holds every write with its `mod_revision` guard. Memory therefore does not grow with the range, exactly the
+//! The plan holds every write with its `mod_revision` guard. The values therefore stay on disk, exactly the
 //! confirmed writes are sent, and `--resume` needs neither the history nor the archive. While the file exists, a new
 //! undo of its keys is refused, because it would revert the writes that clients have made since.
 
 mod apply;
+mod cursor;
 mod diff;
 mod elsewhere;
+mod namespace;
+mod order;
 mod outage;
 mod plan;
 mod report;
 mod resume_command;
 
-use std::{ffi::OsString, path::PathBuf};
+use std::{collections::HashMap, ffi::OsString, path::PathBuf};
 
 use clap::{ArgGroup, Args};
 use dipper_client::Client;
 
 use self::{
+    cursor::Bounds,
     diff::Diff,
     elsewhere::{Arguments, Elsewhere},
+    namespace::{Inventory, Namespace, rounds},
     outage::with_retries,
-    plan::{Draft, Plan, Progress, Scope},
-    report::Report,
+    plan::{Draft, Plan, Progress, Scope, Step},
+    report::{Action, Report},
 };
 use crate::{
     args::{global::Global, key_range::KeyRange},
@@ -37,7 +42,7 @@ use crate::{
         archive::Location,
         confirmation::confirm,
         interrupts::Interrupts,
-        past::{self, Moment},
+        past::{self, Moment, Past},
     },
 };
 
@@ -53,6 +58,12 @@ pub struct Undo {
     /// Restore all keys that are greater than or equal to the given key
     #[arg(long)]
     from_key: bool,
+    /// Restore this Kubernetes namespace and all its objects. A key range limits that to the objects within it
+    #[arg(long, value_name = "NAME", value_parser = namespace::parse_name)]
+    namespace: Option<String>,
+    /// The API servers' --etcd-prefix, for --namespace [default: /registry]
+    #[arg(long, value_name = "PREFIX", requires = "namespace")]
+    etcd_prefix: Option<String>,
     /// Time to go back to, such as "10m ago" or "2026-12-20 18:00 Asia/Shanghai" (UTC unless a zone is given)
     #[arg(long, value_name = "TIME", allow_hyphen_values = true)]
     to: Option<String>,
@@ -78,7 +89,8 @@ pub struct Undo {
     scratch_dir: Option<PathBuf>,
     /// Continue an interrupted undo from its plan file
     #[arg(long, value_name = "FILE",
-        conflicts_with_all = ["args", "prefix", "from_key", "deleted_only", "drop_expired_leases", "dry_run", "from"])]
+        conflicts_with_all = ["args", "prefix", "from_key", "namespace", "deleted_only", "drop_expired_leases", "dry_run",
+            "from"])]
     resume: Option<PathBuf>,
 }
 
@@ -91,74 +103,55 @@ impl Undo {
             None => self.plan(&client, global, &mut report).await?,
         };
         match plan {
-            Some(plan) => execute(plan, &client, global, &report).await,
+            Some(plan) => execute(plan, &client, global, &mut report).await,
             None => Ok(()),
         }
     }
 
     /// Shows the writes and returns them once confirmed. Returns `None` if there is nothing to send.
     async fn plan(self, client: &Client, global: &Global, report: &mut Report) -> Result<Option<Plan>, Failure> {
-        let usage = "undo command needs a key, a key and a range end, or a prefix with --prefix";
-        if self.args.len() > 2 {
-            return Err(Failure::arguments(usage));
-        }
-        let range = KeyRange {
-            args: self.args,
-            prefix: self.prefix,
-            from_key: self.from_key,
-        };
-        let (key, range_end) = range.into_bounds(usage)?;
+        let namespace = (self.namespace.as_deref()).map(|name| Namespace::new(name, self.etcd_prefix.as_deref()));
+        let (key, range_end) = self.bounds(namespace.as_ref())?;
         let moment = match &self.to {
             Some(time) => Moment::Time(timestamp::parse(time).map_err(Failure::arguments)?),
             None => Moment::Revision(self.revision.expect("clap requires a time or a revision")),
         };
         let mut draft = Draft::create(self.scratch_dir.clone())?;
         let header = past::header(client, &key).await?;
-        let scope = Scope {
+        let mut scope = Scope {
             cluster_id: header.cluster_id,
             start_revision: header.revision,
             key,
             range_end,
+            namespace,
+            ..Scope::default()
         };
         if !self.dry_run
             && let Some(unfinished) = Plan::find_overlapping(&scope, self.scratch_dir.clone())
         {
             return Err(refusal_to_repeat(&unfinished, global));
         }
-        let keys = proto::KeyRange::new(scope.key.clone(), scope.range_end.clone());
+        let keys = scope.keys();
         // Only the archive has the past of keys that have moved away and back.
         let key = match self.location.from {
             Some(_) => crate::support::moved::youngest_key(client, &keys).await.0,
             None => scope.key.clone(),
         };
-        let past = past::find(client, &key, moment, &self.location, self.scratch_dir, false).await?;
+        let past = past::find(client, &key, moment, &self.location, self.scratch_dir.clone(), false).await?;
         let elsewhere = Elsewhere::find(client, keys, &past).await?;
-        let diff = Diff {
-            client,
-            scope: &scope,
-            past: &past,
-            is_own_archive: past.restored.is_some() && self.location.cluster.is_none(),
-            deleted_only: self.deleted_only,
-            drop_expired_leases: self.drop_expired_leases,
-        };
         let parts = elsewhere.parts();
-        for (key, range_end) in &parts {
-            diff.run(key, range_end, &mut draft, report).await?;
+        let mut compared = parts.clone();
+        if let Some(namespace) = &scope.namespace {
+            scope.repeats = namespace.is_deleted_since(client, &past, &parts).await?;
+            compared = namespace.parts(client, &past, &parts).await?;
         }
-        report.planned(past.revision)?;
-        let flags = [
-            ("--deleted-only", self.deleted_only),
-            ("--drop-expired-leases", self.drop_expired_leases),
-        ];
+        self.compare(client, &scope, &past, &compared, &mut draft, report)
+            .await?;
         let arguments = Arguments {
             moment,
             revision: past.revision,
             location: &self.location,
-            flags: flags
-                .iter()
-                .filter(|(_, is_set)| *is_set)
-                .map(|(flag, _)| *flag)
-                .collect(),
+            flags: self.flags(),
         };
         elsewhere.print(client, &arguments).await?;
         if parts.is_empty() {
@@ -178,14 +171,89 @@ impl Undo {
         }
         // Remove the restored data now, because the prompt can wait indefinitely.
         drop(past);
-        if self.dry_run || draft.is_empty() {
+        if self.dry_run || report.writes() == 0 {
             return Ok(None);
         }
         if !self.yes {
             let question = format!("Write these changes to cluster {:016x}?", scope.cluster_id);
             confirm(&question, "nothing was written", "write")?;
         }
-        draft.save(&scope).map(Some)
+        draft.save(scope).map(Some)
+    }
+
+    /// Returns the keys that the arguments select.
+    fn bounds(&self, namespace: Option<&Namespace>) -> Result<Bounds, Failure> {
+        let usage = "undo command needs a key, a key and a range end, a prefix with --prefix, or --namespace";
+        match namespace {
+            _ if self.args.len() > 2 => Err(Failure::arguments(usage)),
+            Some(namespace) if self.args.is_empty() => Ok(namespace.root_bounds()),
+            _ => {
+                let range = KeyRange {
+                    args: self.args.clone(),
+                    prefix: self.prefix,
+                    from_key: self.from_key,
+                };
+                range.into_bounds(usage)
+            }
+        }
+    }
+
+    /// Adds the steps for the keys in `parts` to `draft`, and prints them.
+    async fn compare(
+        &self,
+        client: &Client,
+        scope: &Scope,
+        past: &Past,
+        parts: &[Bounds],
+        draft: &mut Draft,
+        report: &mut Report,
+    ) -> Result<(), Failure> {
+        let mut diff = Diff {
+            client,
+            scope,
+            past,
+            is_own_archive: past.restored.is_some() && self.location.cluster.is_none(),
+            deleted_only: self.deleted_only,
+            drop_expired_leases: self.drop_expired_leases,
+            namespace: scope.namespace.as_ref(),
+            leases: HashMap::new(),
+        };
+        let mut inventory = scope.namespace.as_ref().map(Inventory::new);
+        let mut visit = |action: Option<Action>, step: Step| {
+            report.compared();
+            let Some(action) = action else {
+                if scope.repeats && step.value.is_some() {
+                    draft.push(&Step { is_spare: true, ..step })?;
+                }
+                return Ok(());
+            };
+            if !matches!(action, Action::Skip(_)) {
+                draft.push(&step)?;
+                if let Some(inventory) = &mut inventory {
+                    inventory.add(action, &step);
+                }
+            }
+            report.step(action, &step)
+        };
+        for bounds in parts {
+            diff.run(bounds, &mut visit).await?;
+        }
+        report.listed()?;
+        if let Some(inventory) = inventory {
+            inventory.print(client, report).await?;
+        }
+        report.planned(past.revision)
+    }
+
+    /// Returns the flags that the same undo needs in another cluster.
+    fn flags(&self) -> Vec<String> {
+        let flags = [
+            self.namespace.as_ref().map(|name| format!("--namespace={name}")),
+            self.etcd_prefix.as_ref().map(|root| format!("--etcd-prefix={root}")),
+            self.deleted_only.then(|| "--deleted-only".to_owned()),
+            self.drop_expired_leases.then(|| "--drop-expired-leases".to_owned()),
+        ];
+        flags.into_iter().flatten().collect()
     }
 }
 
@@ -202,11 +270,17 @@ fn refusal_to_repeat(unfinished: &Plan, global: &Global) -> Failure {
 }
 
 /// Sends the rest of a plan, and deletes its file when every key has been handled.
-async fn execute(mut plan: Plan, client: &Client, global: &Global, report: &Report) -> Result<(), Failure> {
+async fn execute(mut plan: Plan, client: &Client, global: &Global, report: &mut Report) -> Result<(), Failure> {
     let resume = resume_command::build(&global.endpoints, std::env::args_os(), &plan.path);
+    let repeats = plan.scope.repeats;
     let stopped = |Failure { exit, message, .. }, progress: Progress| {
         let (done, steps) = (progress.restored + progress.refused, progress.steps);
-        let text = format!("{message}. The undo stopped after {done} of {steps} keys. Continue with:\n  {resume}");
+        let count = if repeats {
+            String::new()
+        } else {
+            format!(" after {done} of {steps} keys")
+        };
+        let text = format!("{message}. The undo stopped{count}. Continue with:\n  {resume}");
         Failure::new(exit, text)
     };
     let mut interrupts = Interrupts::new()?;
@@ -231,12 +305,19 @@ async fn execute(mut plan: Plan, client: &Client, global: &Global, report: &Repo
             header.revision
         )));
     }
+    let write = async {
+        match plan.scope.namespace.clone().filter(|_| repeats) {
+            Some(namespace) => rounds::run(&mut plan, &namespace, client, global, report).await,
+            None => apply::run(&mut plan, client, global, report)
+                .await
+                .map(|()| plan.progress),
+        }
+    };
     let result = tokio::select! {
-        result = apply::run(&mut plan, client, global, report) => result,
+        result = write => result,
         () = interrupts.next() => Err(interrupted()),
     };
-    let progress = plan.progress;
-    result.map_err(|failure| stopped(failure, progress))?;
+    let progress = result.map_err(|failure| stopped(failure, plan.progress))?;
     plan.remove()?;
     report.finished(progress)
 }

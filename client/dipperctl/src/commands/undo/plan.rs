@@ -1,12 +1,13 @@
-//! The plan of an undo: its writes in key order, kept in a file.
+//! The plan of an undo: its writes by wave and then by key, kept in a file.
 //!
 //! ```text
 //!   magic | progress: 4 x u64 | scope | step | step | ...      scope and steps: a u32 length, then protobuf
 //! ```
-//! Progress is rewritten in place after each transaction, without an fsync. If it lags after a crash, some steps are
+//! Progress is rewritten in place after each batch, without an fsync. If it lags after a crash, some steps are
 //! sent again, and their guards reject them.
 
 use std::{
+    collections::VecDeque,
     env,
     fs::{self, File},
     io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write},
@@ -15,9 +16,14 @@ use std::{
 };
 
 use bytes::Bytes;
+use kubernetes::Object;
 use prost::Message;
 use proto::KeyRange;
 
+use super::{
+    namespace::Namespace,
+    order::{self, Node},
+};
 use crate::failure::{Exit, Failure};
 
 const MAGIC: &[u8] = b"dipper undo plan 1\n";
@@ -25,6 +31,10 @@ const PROGRESS_BYTES: usize = 32;
 const NAME_PREFIX: &str = "dipperctl-undo-";
 /// The directory for temporary files that a reboot does not clear.
 const PERSISTENT_TMP: &str = "/var/tmp";
+/// Maximum number of writes in flight.
+const BATCH_STEPS_MAX: usize = 512;
+/// Size at which a batch is closed, so that it does not delay other clients' writes for long.
+const BATCH_BYTES: usize = 1 << 20;
 
 /// The cluster and key range that a plan is for.
 #[derive(Clone, PartialEq, Message)]
@@ -38,6 +48,14 @@ pub struct Scope {
     pub key: Bytes,
     #[prost(bytes = "bytes", tag = "4")]
     pub range_end: Bytes,
+    /// The wave of the last step.
+    #[prost(uint32, tag = "5")]
+    pub last_wave: u32,
+    #[prost(message, optional, tag = "6")]
+    pub namespace: Option<Namespace>,
+    /// Whether the namespace is gone or terminating. The plan then has a step for each of its past objects.
+    #[prost(bool, tag = "7")]
+    pub repeats: bool,
 }
 
 impl Scope {
@@ -46,7 +64,12 @@ impl Scope {
         self.cluster_id == cluster_id && self.start_revision <= revision
     }
 
-    fn keys(&self) -> KeyRange {
+    fn overlaps(&self, other: &Self) -> bool {
+        let are_apart = self.namespace.is_some() && other.namespace.is_some() && self.namespace != other.namespace;
+        !are_apart && self.keys().overlaps(&other.keys())
+    }
+
+    pub fn keys(&self) -> KeyRange {
         KeyRange::new(self.key.clone(), self.range_end.clone())
     }
 }
@@ -64,6 +87,35 @@ pub struct Step {
     pub value: Option<Bytes>,
     #[prost(int64, tag = "4")]
     pub lease: i64,
+    /// The step is sent once all those of earlier waves are acknowledged.
+    #[prost(uint32, tag = "5")]
+    pub wave: u32,
+    /// The key's `create_revision` in the past.
+    #[prost(int64, tag = "6")]
+    pub create_revision: i64,
+    /// Whether the key needs no write unless it is deleted later.
+    #[prost(bool, tag = "7")]
+    pub is_spare: bool,
+}
+
+impl Step {
+    /// Returns the Kubernetes object that the step puts, if it is readable.
+    pub fn object(&self) -> Option<Object> {
+        Object::read(self.value.as_ref()?)
+    }
+}
+
+/// Removes the first steps of one wave from `steps`, as many as may be in flight together.
+pub fn take_batch(steps: &mut VecDeque<Step>) -> Vec<Step> {
+    let (mut batch, mut bytes) = (Vec::<Step>::new(), 0);
+    while batch.len() < BATCH_STEPS_MAX
+        && bytes < BATCH_BYTES
+        && let Some(step) = steps.pop_front_if(|step| batch.first().is_none_or(|first| first.wave == step.wave))
+    {
+        bytes += step.encoded_len();
+        batch.push(step);
+    }
+    batch
 }
 
 /// The part of a plan that has been executed.
@@ -75,14 +127,16 @@ pub struct Progress {
     /// Number of keys that could not be written.
     pub refused: u64,
     /// File offset of the first step that is not finished.
-    offset: u64,
+    pub offset: u64,
 }
 
 /// A plan that has not been confirmed. Its file has no name, so it disappears however the process exits.
 pub struct Draft {
     file: BufWriter<File>,
     directory: PathBuf,
-    steps: u64,
+    /// The file offset after each step.
+    ends: Vec<u64>,
+    nodes: Vec<Option<Box<Node>>>,
 }
 
 impl Draft {
@@ -99,35 +153,44 @@ impl Draft {
         Ok(Self {
             file: BufWriter::new(file),
             directory,
-            steps: 0,
+            ends: Vec::new(),
+            nodes: Vec::new(),
         })
     }
 
+    /// Adds a step, in key order.
     pub fn push(&mut self, step: &Step) -> Result<(), Failure> {
-        self.steps += 1;
-        let written = self.file.write_all(&encode_record(step));
+        let record = encode_record(step);
+        self.ends.push(self.ends.last().unwrap_or(&0) + record.len() as u64);
+        self.nodes.push(Node::of(step));
+        let written = self.file.write_all(&record);
         written.map_err(|error| unwritable(&self.directory, &error))
     }
 
-    pub fn is_empty(&self) -> bool {
-        self.steps == 0
-    }
-
-    /// Stores the plan durably, in a file that only the user can read.
-    pub fn save(self, scope: &Scope) -> Result<Plan, Failure> {
-        let scope = encode_record(scope);
+    /// Orders the steps and stores them durably, in a file that only the user can read.
+    pub fn save(self, mut scope: Scope) -> Result<Plan, Failure> {
+        let mut order: Vec<(u32, usize)> = order::waves(&self.nodes).into_iter().zip(0..).collect();
+        order.sort_unstable();
+        scope.last_wave = order.last().map_or(0, |(wave, _)| *wave);
+        let scope = encode_record(&scope);
         let progress = Progress {
-            steps: self.steps,
+            steps: order.len() as u64,
             offset: (MAGIC.len() + PROGRESS_BYTES + scope.len()) as u64,
             ..Progress::default()
         };
         let save = || -> io::Result<PathBuf> {
             let mut name = tempfile::Builder::new();
-            let mut named = name.prefix(NAME_PREFIX).tempfile_in(&self.directory)?;
+            let mut named = BufWriter::new(name.prefix(NAME_PREFIX).tempfile_in(&self.directory)?);
             named.write_all(&[MAGIC, &progress.encode(), &scope].concat())?;
-            let mut steps = self.file.into_inner()?;
-            steps.rewind()?;
-            io::copy(&mut steps, named.as_file_mut())?;
+            let draft = self.file.into_inner()?;
+            for (wave, index) in order {
+                let start = index.checked_sub(1).map_or(0, |previous| self.ends[previous]);
+                let mut record = vec![0; (self.ends[index] - start) as usize];
+                draft.read_exact_at(&mut record, start)?;
+                let step: Step = read_record(&mut &record[..])?;
+                named.write_all(&encode_record(&Step { wave, ..step }))?;
+            }
+            let named = named.into_inner()?;
             named.as_file().sync_all()?;
             host::data_dir::sync_dir(&self.directory)?;
             path::absolute(named.keep()?.1)
@@ -144,6 +207,8 @@ pub struct Plan {
     file: BufReader<File>,
     /// Number of steps that have not been read.
     unread: u64,
+    /// The steps that have been read, but not returned.
+    ahead: VecDeque<Step>,
 }
 
 impl Plan {
@@ -156,9 +221,8 @@ impl Plan {
         // The directories are shared, and another user's plan must not be offered for resuming.
         let user = rustix::process::geteuid().as_raw();
         let own = named.filter(|entry| entry.metadata().is_ok_and(|file| file.is_file() && file.uid() == user));
-        own.flat_map(|entry| Self::open(entry.path())).find(|plan| {
-            plan.scope.suits(scope.cluster_id, scope.start_revision) && plan.scope.keys().overlaps(&scope.keys())
-        })
+        own.flat_map(|entry| Self::open(entry.path()))
+            .find(|plan| plan.scope.suits(scope.cluster_id, scope.start_revision) && plan.scope.overlaps(scope))
     }
 
     pub fn open(path: PathBuf) -> Result<Self, Failure> {
@@ -179,19 +243,36 @@ impl Plan {
             progress,
             file,
             unread: (progress.steps.saturating_sub(progress.restored)).saturating_sub(progress.refused),
+            ahead: VecDeque::new(),
         })
     }
 
-    /// Reads the next steps, up to `steps_max` and about `bytes_max`. Returns none at the end.
-    pub fn next_steps(&mut self, steps_max: usize, bytes_max: usize) -> Result<Vec<Step>, Failure> {
-        let (mut steps, mut bytes) = (Vec::new(), 0);
-        while self.unread > 0 && steps.len() < steps_max && bytes < bytes_max {
+    /// Reads the next steps that may be in flight together. Returns none at the end.
+    pub fn next_batch(&mut self) -> Result<Vec<Step>, Failure> {
+        let mut bytes: usize = self.ahead.iter().map(Message::encoded_len).sum();
+        while self.unread > 0 && self.ahead.len() < BATCH_STEPS_MAX && bytes < BATCH_BYTES {
             let step: Step = read_record(&mut self.file).map_err(|error| unusable(&self.path, &error))?;
             self.unread -= 1;
             bytes += step.encoded_len();
-            steps.push(step);
+            self.ahead.push_back(step);
         }
-        Ok(steps)
+        Ok(take_batch(&mut self.ahead))
+    }
+
+    /// Reads all steps, including the finished ones.
+    pub fn all_steps(&mut self) -> Result<Vec<Step>, Failure> {
+        let mut read = || -> io::Result<Vec<Step>> {
+            self.file.seek(SeekFrom::Start((MAGIC.len() + PROGRESS_BYTES) as u64))?;
+            read_record::<Scope>(&mut self.file)?;
+            (0..self.progress.steps).map(|_| read_record(&mut self.file)).collect()
+        };
+        read().map_err(|error| unusable(&self.path, &error))
+    }
+
+    /// Records that every step has been sent once.
+    pub fn finish_first_round(&mut self) -> Result<(), Failure> {
+        self.progress.restored = self.progress.steps;
+        self.advance(&[], 0)
     }
 
     /// Records that the next `steps` are finished, and that `refused` of them were not written.

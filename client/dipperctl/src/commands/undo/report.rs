@@ -5,7 +5,7 @@ use indicatif::ProgressBar;
 use super::plan::{Progress, Step};
 use crate::{
     failure::{Exit, Failure},
-    output::{Format, go_format::quoted, json, print_line},
+    output::{Format, go_format::quoted, json, print_line, print_note},
 };
 
 /// Number of keys listed for each action, except with `--dry-run` or JSON output.
@@ -19,11 +19,30 @@ pub enum Action {
     Create,
     Change,
     Delete,
-    /// The key is left as it is, because its lease is gone.
-    Skip,
+    Skip(Skip),
 }
 
-/// The reason why a planned write was not made.
+/// The reason why a key that differs is left as it is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Skip {
+    LeaseGone,
+    ShortLease,
+    Lock,
+}
+
+impl Action {
+    /// Returns its position in [`Report::counts`].
+    fn index(self) -> usize {
+        match self {
+            Self::Create => 0,
+            Self::Change => 1,
+            Self::Delete => 2,
+            Self::Skip(reason) => 3 + reason as usize,
+        }
+    }
+}
+
+/// The reason why a planned write was not made, or did not last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     Changed,
@@ -31,13 +50,20 @@ pub enum Refusal {
     PermissionDenied,
     TooLarge,
     TooManyOperations,
+    OwnerMissing,
+    /// The object was written several times, and deleted each time.
+    DeletedAgain,
+    /// The object's controller has created another one. This is no failure.
+    Replaced,
 }
 
 pub struct Report {
     is_json: bool,
     lists_all: bool,
     /// Number of keys for each [`Action`].
-    counts: [u64; 4],
+    counts: [u64; 6],
+    /// Number of objects with [`Refusal::Replaced`].
+    replaced: u64,
     compared: u64,
     /// Drawn only on a terminal.
     status: ProgressBar,
@@ -51,7 +77,8 @@ impl Report {
         Ok(Self {
             is_json: format == Format::Json,
             lists_all: lists_all || format == Format::Json,
-            counts: [0; 4],
+            counts: [0; 6],
+            replaced: 0,
             compared: 0,
             status: ProgressBar::new_spinner(),
         })
@@ -70,40 +97,77 @@ impl Report {
         self.compared == 0
     }
 
+    /// Returns the number of planned writes.
+    pub fn writes(&self) -> u64 {
+        self.counts[..3].iter().sum()
+    }
+
     pub fn step(&mut self, action: Action, step: &Step) -> Result<(), Failure> {
-        self.counts[action as usize] += 1;
-        if !self.lists_all && self.counts[action as usize] > LISTED_KEYS_MAX {
+        self.counts[action.index()] += 1;
+        if !self.lists_all && self.counts[action.index()] > LISTED_KEYS_MAX {
             return Ok(());
         }
-        let name = ["create", "change", "delete", "skip"][action as usize];
+        let (name, reason) = match action {
+            Action::Create => ("create", ""),
+            Action::Change => ("change", ""),
+            Action::Delete => ("delete", ""),
+            Action::Skip(Skip::LeaseGone) => ("skip", "lease_gone"),
+            Action::Skip(Skip::ShortLease) => ("skip", "short_lease"),
+            Action::Skip(Skip::Lock) => ("skip", "lock"),
+        };
         if self.is_json {
             let object = json::Object::new().text("action", name).bytes("key", &step.key);
-            return self.print(&object.number("lease", step.lease).end());
+            return self.print(&object.number("lease", step.lease).text("reason", reason).end());
         }
-        let lease = match (step.lease, action) {
+        let remark = match (step.lease, action) {
+            (_, Action::Skip(Skip::Lock)) => " (a lock or an election)".to_owned(),
+            (id, Action::Skip(Skip::LeaseGone)) => format!(" (lease {id:016x} is gone)"),
+            (id, Action::Skip(Skip::ShortLease)) => format!(" (lease {id:016x} is short)"),
             (0, _) => String::new(),
-            (id, Action::Skip) => format!(" (lease {id:016x} is gone)"),
             (id, _) => format!(" (lease {id:016x})"),
         };
-        self.print(&format!("{name} {}{lease}", quoted(&step.key)))
+        self.print(&format!("{name} {}{remark}", quoted(&step.key)))
+    }
+
+    /// Prints a line of the plan: `text`, or else `object` under `name`.
+    pub fn detail(&self, text: &str, name: &str, object: json::Object) -> Result<(), Failure> {
+        if self.is_json {
+            return self.print(&json::Object::new().raw(name, object.end()).end());
+        }
+        self.print(text)
+    }
+
+    /// Ends the list of keys.
+    pub fn listed(&self) -> Result<(), Failure> {
+        if !self.lists_all && self.counts.iter().any(|count| *count > LISTED_KEYS_MAX) {
+            self.print("... (--dry-run lists every key)")?;
+        }
+        Ok(())
     }
 
     /// Prints the totals of the plan.
     pub fn planned(&mut self, revision: i64) -> Result<(), Failure> {
         self.status.finish_and_clear();
         self.status = ProgressBar::new_spinner();
-        let [create, change, delete, skip] = self.counts;
+        let [create, change, delete, gone, short, locks] = self.counts;
         if self.is_json {
             let totals = json::Object::new().raw("revision", revision).raw("create", create);
-            let totals = totals.raw("change", change).raw("delete", delete).raw("skip", skip);
+            let totals = totals
+                .raw("change", change)
+                .raw("delete", delete)
+                .raw("skip", gone + short + locks);
             return print_line(&json::Object::new().raw("plan", totals.end()).end());
         }
-        if !self.lists_all && self.counts.iter().any(|count| *count > LISTED_KEYS_MAX) {
-            print_line("... (--dry-run lists every key)")?;
-        }
-        if skip > 0 {
+        if gone > 0 {
             let advice = "--drop-expired-leases restores them as permanent keys";
-            print_line(&format!("Keys skipped because their lease is gone: {skip}. {advice}"))?;
+            print_line(&format!("Keys skipped because their lease is gone: {gone}. {advice}"))?;
+        }
+        if short + locks > 0 {
+            print_line(&format!(
+                "Keys skipped because they belong to a short lease, a lock or an election: {}. Their holders would not \
+                 notice a change",
+                short + locks
+            ))?;
         }
         print_line(&format!(
             "Back to revision {revision}: {create} to create, {change} to change, {delete} to delete"
@@ -116,13 +180,25 @@ impl Report {
             .set_message(format!("wrote {done} of {} keys", progress.steps));
     }
 
-    pub fn refused(&self, step: &Step, refusal: Refusal) -> Result<(), Failure> {
+    /// Prints a note on standard error.
+    pub fn note(&self, text: &str) {
+        self.status.suspend(|| print_note(text));
+    }
+
+    pub fn refused(&mut self, step: &Step, refusal: Refusal) -> Result<(), Failure> {
         let (reason, text) = match refusal {
             Refusal::Changed => ("changed", "another client changed it after the undo started"),
             Refusal::LeaseExpired => ("lease_expired", "its lease expired after the undo started"),
             Refusal::PermissionDenied => ("permission_denied", "you may not write it, or another key of its lease"),
             Refusal::TooLarge => ("too_large", "with its guard it exceeds --max-request-bytes"),
             Refusal::TooManyOperations => ("too_large", "the server's --max-txn-ops allows no transaction"),
+            Refusal::OwnerMissing => ("owner_missing", "its owner was not restored"),
+            Refusal::DeletedAgain => ("changed", "another client keeps deleting or replacing it"),
+            Refusal::Replaced => {
+                self.replaced += 1;
+                let text = format!("replaced {}: its controller has created another", quoted(&step.key));
+                return self.detail(&text, "replaced", json::Object::new().bytes("key", &step.key));
+            }
         };
         if self.is_json {
             let object = json::Object::new().text("not_restored", reason);
@@ -134,12 +210,18 @@ impl Report {
     /// Prints the result. Fails if any key was not restored, in this run or before it was resumed.
     pub fn finished(&self, progress: Progress) -> Result<(), Failure> {
         self.status.finish_and_clear();
-        let (restored, refused, steps) = (progress.restored, progress.refused, progress.steps);
+        let (restored, refused, steps) = (progress.restored - self.replaced, progress.refused, progress.steps);
         if self.is_json {
             let totals = json::Object::new()
                 .raw("restored", restored)
-                .raw("not_restored", refused);
+                .raw("not_restored", refused)
+                .number("replaced", self.replaced);
             print_line(&json::Object::new().raw("result", totals.end()).end())?;
+        } else if self.replaced > 0 {
+            let replaced = self.replaced;
+            print_line(&format!(
+                "Restored {restored} of {steps} keys, and controllers have replaced {replaced}"
+            ))?;
         } else {
             print_line(&format!("Restored {restored} of {steps} keys"))?;
         }
