@@ -25,7 +25,7 @@ const [WITH_CURRENT, WITH_PREVIOUS, VALUE] = ["Diff with current", "Diff with pr
 export function historyPanel(key, owner) {
   const [newer, footer, errors] = [element("div"), element("div"), element("div")];
   let list = element("div");
-  let shownVersion, arrival;
+  let shownVersion, arrival, lastRestore;
 
   const read = async (before, options) => {
     const request = { key: toBase64(key), before_revision: before, count: CHANGES_PER_PAGE };
@@ -34,9 +34,11 @@ export function historyPanel(key, owner) {
     const own = changes.filter(({ event }) => BigInt(event.kv.mod_revision) > BigInt(arrival?.revision ?? 0));
     return { changes: own, more: more && own.length === changes.length };
   };
-  /** Adds the restore with which the history begins, if this is the last page. */
-  const withRestore = async (page, options) =>
-    page.more ? page : { ...page, restore: await findRestore(key, options) };
+  /** Adds the last restore to the last page, unless a compaction or a move has cut the history off after it. */
+  const withRestore = async (page, options) => {
+    const beginsThere = !page.more && lastRestore && (await isRetained(key, BigInt(lastRestore.revision), options));
+    return beginsThere ? { ...page, restore: lastRestore } : page;
+  };
   const append = ({ changes, more, restore }, canWrite) => {
     const own = list;
     // The oldest update holds the value that it replaced, even if the revision that wrote it has been compacted.
@@ -78,7 +80,8 @@ export function historyPanel(key, owner) {
       // A missing key can be created and deleted between two refreshes, so its history is always read.
       const { exists, modRevision } = owner.current();
       if (exists && shownVersion === `${modRevision}/${canWrite}`) return;
-      const page = await read("0", options);
+      const [page, restore] = await Promise.all([read("0", options), readLastRestore(options)]);
+      lastRestore = restore;
       const version = `${page.changes[0]?.event.kv.mod_revision ?? modRevision}/${canWrite}`;
       if (version === shownVersion) return;
       const complete = await withRestore(page, options);
@@ -92,15 +95,6 @@ export function historyPanel(key, owner) {
       shownVersion = version;
     },
   };
-}
-
-/**
- * Returns the restore with which the history of `key` begins, unless a compaction or a move has followed it.
- * @type {(key: Bytes, options: object) => Promise<Restore | undefined>}
- */
-async function findRestore(key, options) {
-  const last = await readLastRestore(options);
-  return last && (await isRetained(key, BigInt(last.revision), options)) ? last : undefined;
 }
 
 /**
