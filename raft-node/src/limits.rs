@@ -115,6 +115,8 @@ pub const SCRUB_EVERY: Duration = Duration::from_hours(6);
 pub const SCRUB_SLEEP_RATIO: u32 = 9;
 /// Delay before a failed backup is retried.
 pub const BACKUP_RETRY: Duration = Duration::from_mins(1);
+/// Interval at which a member reads the result of `snapshot verify --record`, with one small request to the storage.
+pub const VERDICT_POLL_EVERY: Duration = Duration::from_secs(10);
 
 /// Interval at which the leader compares the members' states, with one small request to each.
 pub const STATES_COMPARED_EVERY: Duration = Duration::from_secs(10);

@@ -141,6 +141,21 @@ ACCEPTED = [
 ]
 POD = "StatefulSet/dipper spec template spec"
 IMAGE = f"{POD} containers 0 image"
+VERIFY = "CronJob/dipper-verify spec jobTemplate spec template spec"
+BUCKET = "archive.url=s3://localhost"
+# The argument of `--set`, and the flags that the nightly verification gets. Without any, there is no CronJob.
+VERIFIED = [
+    ("replicaCount=3", []),
+    (BUCKET, ["--from=s3://localhost"]),
+    (f"{BUCKET},verify=null", ["--from=s3://localhost"]),
+    (f"{BUCKET},verify.enabled=false", []),
+    ("archive.existingClaim=a,verify.extraArgs={--latest}", ["--from=/mnt/archive", "--latest"]),
+    (f"{BUCKET},verify.identitySecret=a", ["--from=s3://localhost", "--identity=/etc/dipper/identity/identity"]),
+    (f"{CLAIM}=/a,extraArgs={{--backup-dir=/a/b,--backup-to=/a/c}}", ["--backup-dir=/a/b", "--from=/a/c"]),
+    (f"{CLAIM}=/a,extraArgs={{--backup-dir=/a/$(POD_NAME)}}", []),
+    (f"extraVolumes[0].hostPath.path=/a,{MOUNT}=/a,extraArgs={{--backup-dir=/a}}", []),
+    (f"{BUCKET},extraArgs={{--backup-dir=/var/lib/dipper/backups}}", ["--from=s3://localhost"]),
+]
 # The argument of `--set`, the path of a field, and its value.
 EFFECTS: list[tuple[str, str, Json]] = [
     ("global.imageRegistry=a.example/b,image.tag=v1", IMAGE, "a.example/b/dipper:v1"),
@@ -157,6 +172,9 @@ EFFECTS: list[tuple[str, str, Json]] = [
     ("serviceAccount.name=a,serviceAccount.create=false", f"{POD} serviceAccountName", "a"),
     ("terminationGracePeriodSeconds=15", f"{POD} terminationGracePeriodSeconds", 15),
     ("extraEnv[0].name=NOTE,extraEnv[0].value=drain-delay", f"{POD} containers 0 args 10", "--drain-delay=10s"),
+    (f"{BUCKET},archive.existingSecret=a", f"{VERIFY} containers 0 envFrom 0 secretRef name", "a"),
+    (f"{BUCKET},serviceAccount.name=a", f"{VERIFY} serviceAccountName", "a"),
+    (f"{BUCKET},affinity.podAntiAffinity.a=b,affinity.nodeAffinity.c=d", f"{VERIFY} affinity", {"nodeAffinity": {"c": "d"}}),
     (f"service.nodePort=30379,{BALANCER}", "Service/dipper spec ports 0 nodePort", 30379),
     (BALANCER, "Service/dipper spec loadBalancerSourceRanges", ["192.0.2.0/24"]),
     (BALANCER, "Service/dipper spec externalTrafficPolicy", "Local"),
@@ -217,11 +235,30 @@ def test() -> None:
     for setting, path, expected in EFFECTS:
         value = field(render(setting), path)
         check(value == expected, f"with {setting}, {path} is {value!r} instead of {expected!r}")
+    check_verification()
     check_zones()
     check_labels()
     check_spread()
     check_upgrades()
     check_as_dependency()
+
+
+def check_verification() -> None:
+    for setting, flags in VERIFIED:
+        job = render(setting).get(f"CronJob/{NAME}-verify")
+        check(bool(job) == bool(flags), f"with {setting}, the CronJob is {job}")
+        if job:
+            container = tool_container(field(job, "spec jobTemplate spec template"))
+            check(container["args"] == ["snapshot", "verify", "--record", *flags], f"with {setting}: {container}")
+
+
+def tool_container(pod: Json) -> Json:
+    """Returns the container of a pod that runs dipperctl, which must not count as a member."""
+    check(not SELECTOR["matchLabels"].items() <= pod["metadata"]["labels"].items(), f"the Services select {pod}")
+    [container] = pod["spec"]["containers"]
+    mounted = {mount["name"] for mount in container.get("volumeMounts", [])}
+    check(mounted == {volume["name"] for volume in pod["spec"].get("volumes", [])}, f"wrong volumes in {pod}")
+    return container
 
 
 def check_zones() -> None:

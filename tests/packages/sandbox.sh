@@ -66,6 +66,14 @@ eventually grep -q '"after"' /var/log/dipper/audit.log
 [ "$(grep -c 'ready to serve client requests' $LOGS/dipper.log)" = 2 ]
 dipperctl snapshot save /tmp/snapshot.db >/dev/null
 
+# The nightly verification finds both kinds of backups, and the member reports its results.
+[ "$(systemctl is-enabled dipper-verify.timer)" = disabled ]
+systemctl enable --now dipper-verify.timer 2>/dev/null
+systemctl start dipper-verify.service
+has_verified() { { dipperctl doctor || true; } | grep "The verification of the $1 passed" >/dev/null; }
+eventually has_verified archive
+eventually has_verified 'scheduled backups'
+
 # The drain takes longer than the unit's TimeoutStopSec.
 echo ETCD_DRAIN_DELAY=22s >>/etc/default/dipper
 systemctl restart dipper
@@ -87,3 +95,5 @@ eventually grep -q '"strict"' /var/log/dipper/audit.log
 
 dpkg --purge dipper >/dev/null
 [ ! -e /etc/default/dipper ]
+[ ! -e /var/cache/dipper-verify ]
+[ ! -L /etc/systemd/system/timers.target.wants/dipper-verify.timer ]

@@ -7,7 +7,7 @@ process() {
 
 files >/tmp/before
 install_package /test/this.deb
-systemd-analyze --man=no verify dipper.service dipper-guard.service
+systemd-analyze --man=no verify /usr/lib/systemd/system/dipper*
 # Fails above an exposure of 3.0. Without its sandbox, the unit has 9.2.
 systemd-analyze security --threshold=30 dipper.service | tail -n 1
 

@@ -81,6 +81,19 @@ archive:
   # If all volumes are empty and the archive holds a cluster, restore it instead of waiting for `dipperctl restore`.
   autoRestore: false
 
+# A CronJob that runs `dipperctl snapshot verify` on the archive, and on a --backup-dir that all pods share. The members
+# export its result as metrics. It needs ephemeral storage of 4 times a snapshot's size.
+verify:
+  enabled: true
+  # At least daily, or the alerts report that it has stopped.
+  schedule: 17 2 * * *
+  # Secret whose key `identity` holds the private keys of encrypted backups. Without it, only their checksums are verified.
+  identitySecret: ""
+  # Further flags, such as --latest.
+  extraArgs: []
+  # Defaults to the members' resources.
+  resources: {}
+
 # All fixed, because Kubernetes does not allow a StatefulSet's claims to change.
 persistence:
   # 3 times the default quota of 2 GiB, and room for the files that a repair sets aside.

@@ -34,6 +34,15 @@ pub fn snapshot(timeline: u64, file_name: &str) -> Path {
     Path::from(format!("{timeline:016x}/snapshots/{file_name}"))
 }
 
+pub fn checksums(timeline: u64) -> Path {
+    Path::from(format!("{timeline:016x}/checksums"))
+}
+
+/// Returns the object with the checksum of the encrypted snapshot `file_name`.
+pub fn checksum(timeline: u64, file_name: &str) -> Path {
+    Path::from(format!("{timeline:016x}/checksums/{file_name}"))
+}
+
 pub fn claim(timeline: u64) -> Path {
     Path::from(format!("{timeline:016x}/claim"))
 }

@@ -8,6 +8,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use object_store::ObjectMeta;
 
 use crate::{Error, Timeline, names, names::SnapshotName, timeline::stored_ms};
 
@@ -48,6 +49,14 @@ impl Timeline {
             self.delete_objects(snapshot.name.number..end).await?;
             self.archive.remove(vec![snapshot.path.clone()]).await?;
         }
+        // This includes the checksums of uploads that have failed.
+        let is_expired = |object: ObjectMeta| {
+            let name = SnapshotName::parse(object.location.filename()?)?;
+            (name.order() < kept.name.order().min(base.order())).then_some(object.location)
+        };
+        let checksums = names::checksums(self.id);
+        let paths = self.archive.list_unsorted(&checksums, None, is_expired).await?;
+        self.archive.remove(paths).await?;
         let markers = self.archive.list(&names::expiries(self.id), None).await?;
         let paths = markers.into_iter().map(|marker| marker.location);
         self.archive

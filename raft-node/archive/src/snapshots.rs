@@ -2,9 +2,10 @@
 
 use std::io::Write;
 
-use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use aws_lc_rs::digest::{Context, Digest, SHA256, SHA256_OUTPUT_LEN};
 use bytes::Bytes;
 use futures_util::StreamExt;
+use host::snapshots::checksum_line;
 use object_store::{ObjectStoreExt, WriteMultipart, path::Path};
 use proto::node::Place;
 
@@ -131,14 +132,16 @@ impl Timeline {
         }))
     }
 
-    /// Uploads a snapshot, then reads it back and compares the checksums.
+    /// Uploads a snapshot, then reads it back and compares the checksums. The checksum of an encrypted one is stored too,
+    /// because the one that it contains cannot be read without a private key.
     pub(crate) async fn upload(
         &self,
         (name, writer): (SnapshotName, u32),
         export: Export,
         recipients: Option<&Recipients>,
     ) -> Result<Snapshot, Error> {
-        let path = names::snapshot(self.id, &name.file_name(writer));
+        let file_name = name.file_name(writer);
+        let path = names::snapshot(self.id, &file_name);
         let failed = |error: object_store::Error| self.archive.failed("write", &path, &error);
         let parts = self.archive.store.put_multipart(&path).await.map_err(failed)?;
         let part_bytes = (export.bytes / PARTS).max(self.archive.thresholds.part_bytes_min) as usize;
@@ -171,14 +174,20 @@ impl Timeline {
                 }
             }
         }
+        let written = written.finish();
+        if name.is_encrypted {
+            let line = checksum_line(&written, &file_name);
+            if let Err(error) = self
+                .archive
+                .create(&names::checksum(self.id, &file_name), line.into())
+                .await
+            {
+                drop(parts.abort().await);
+                return Err(error);
+            }
+        }
         parts.finish().await.map_err(failed)?;
-        let mut read = Context::new(&SHA256);
-        let hash = |chunk: Bytes| {
-            read.update(&chunk);
-            Ok(())
-        };
-        self.archive.read_chunks(&path, hash).await?;
-        if read.finish().as_ref() != written.finish().as_ref() {
+        if self.hash(&path).await?.as_ref() != written.as_ref() {
             // If this fails too, a restore finds the damage and uses an earlier snapshot.
             drop(self.archive.remove(vec![path.clone()]).await);
             return Err(self.checksum_mismatch(&path));
@@ -217,6 +226,27 @@ impl Timeline {
         } else {
             Err(self.checksum_mismatch(path))
         }
+    }
+
+    /// Verifies an encrypted snapshot against its stored checksum. Returns false if it has none, like those of 0.7.0.
+    pub(crate) async fn verify_ciphertext(&self, snapshot: &Snapshot) -> Result<bool, Error> {
+        let found = checksum_line(&self.hash(&snapshot.path).await?, snapshot.file_name());
+        match self.archive.read(&names::checksum(self.id, snapshot.file_name())).await {
+            Ok(stored) if stored == found => Ok(true),
+            Ok(_) => Err(self.checksum_mismatch(&snapshot.path)),
+            Err(Error::Missing(_)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn hash(&self, path: &Path) -> Result<Digest, Error> {
+        let mut checksum = Context::new(&SHA256);
+        let update = |chunk: Bytes| {
+            checksum.update(&chunk);
+            Ok(())
+        };
+        self.archive.read_chunks(path, update).await?;
+        Ok(checksum.finish())
     }
 
     fn checksum_mismatch(&self, path: &Path) -> Error {

@@ -1,6 +1,8 @@
 //! Verifies a timeline by restoring all of it in one pass: imports each snapshot, replays the changes up to the next one,
 //! and compares the two states. It then finishes the restore of each replayed state, and opens the result.
 //!
+//! Without a private key, the same pass verifies the checksums of what is encrypted, and follows only the positions.
+//!
 //! | finding | result |
 //! |---|---|
 //! | one skipped number before an object without a predecessor | a gap, which the archiver marked |
@@ -47,7 +49,9 @@ pub struct Verification {
     pub gaps: Vec<(i64, i64)>,
     /// A description of everything that is lost or damaged.
     pub problems: Vec<String>,
-    /// The newest revision that was restored.
+    /// A description of each check that needs a private key, and was left out.
+    pub unchecked: Vec<String>,
+    /// The newest revision that was restored, or that intact encrypted objects lead to.
     pub revision: i64,
     /// The newest time that can be restored, in Unix milliseconds; 0 if none can.
     pub time_ms: u64,
@@ -55,9 +59,8 @@ pub struct Verification {
 
 /// A restored state.
 struct Restored<E: Engine, G> {
-    store: Store<E>,
-    /// Keeps the engine's files. It is dropped after the store.
-    _guard: G,
+    /// The store, and the guard that keeps its files. `None` if a part of the state could not be decrypted.
+    content: Option<(Store<E>, G)>,
     /// The position of the last snapshot or entry.
     position: Place,
     /// The log index up to which no change is missing from the state.
@@ -83,7 +86,25 @@ struct Pass<'a, E: Engine, G> {
     losses: Vec<((u64, u64), String)>,
     /// The snapshots that objects name as their base.
     bases: BTreeMap<(u64, u64), SnapshotName>,
+    /// The sizes of snapshots that the objects record, by file name.
+    base_bytes: BTreeMap<String, u64>,
+    undecrypted: Undecrypted,
     result: Verification,
+}
+
+/// The encrypted parts of a timeline that is verified without a private key.
+#[derive(Default)]
+struct Undecrypted {
+    snapshots: usize,
+    objects: usize,
+    without_checksum: Vec<Snapshot>,
+}
+
+/// The changes of one object.
+enum Changes {
+    Entries(Vec<ArchivedEntry>),
+    /// Only the position at which they end is known.
+    Encrypted(Place),
 }
 
 impl Timeline {
@@ -123,6 +144,8 @@ impl Timeline {
             previous: None,
             losses: Vec::new(),
             bases: BTreeMap::new(),
+            base_bytes: BTreeMap::new(),
+            undecrypted: Undecrypted::default(),
             result,
         };
         pass.read_objects(start.0..last + 1).await?;
@@ -165,6 +188,9 @@ impl<E: Engine, G> Pass<'_, E, G> {
                     // The first objects after a snapshot name the one before it, which may have expired.
                     let base = object.base().filter(|base| base.number >= first_found);
                     self.bases.extend(base.map(|base| (base.order(), base)));
+                    if let Some(base) = object.piece.state.as_ref().and_then(|state| state.base.as_ref()) {
+                        self.base_bytes.insert(base.file_name.clone(), base.bytes);
+                    }
                     if object.piece.state.is_some() && object.piece.number < first_needed {
                         without_snapshot.get_or_insert(object.from().revision);
                     }
@@ -237,8 +263,14 @@ impl<E: Engine, G> Pass<'_, E, G> {
             self.losses.push(((number, from.index), text));
         }
         let (complete_index, newest_ms) = (object.complete_index(), change_object::newest_ms(&object.state()));
-        match self.timeline.entries(object) {
-            Ok(entries) => self.replay(&entries, number).await?,
+        let changes = if !object.piece.encrypted.is_empty() && self.timeline.identities.is_empty() {
+            self.undecrypted.objects += 1;
+            Ok(Changes::Encrypted(object.to()))
+        } else {
+            self.timeline.entries(object).map(Changes::Entries)
+        };
+        match changes {
+            Ok(changes) => self.replay(&changes, number).await?,
             Err(error @ Error::Corrupt(_)) => self.break_off(&error),
             Err(error) => return Err(error),
         }
@@ -250,7 +282,14 @@ impl<E: Engine, G> Pass<'_, E, G> {
     }
 
     /// Replays the entries of object `number`, and pauses at the position of each snapshot.
-    async fn replay(&mut self, mut entries: &[ArchivedEntry], number: u64) -> Result<(), Error> {
+    async fn replay(&mut self, changes: &Changes, number: u64) -> Result<(), Error> {
+        let mut entries: &[ArchivedEntry] = match changes {
+            Changes::Entries(entries) => entries,
+            Changes::Encrypted(end) => &[ArchivedEntry {
+                place: Some(*end),
+                ..ArchivedEntry::default()
+            }],
+        };
         let index = |entry: &ArchivedEntry| entry.place.unwrap_or_default().index;
         loop {
             let next = self.pending.front().filter(|next| next.name.number <= number);
@@ -259,7 +298,11 @@ impl<E: Engine, G> Pass<'_, E, G> {
             if let Some(state) = self.state.as_mut().filter(|_| self.is_continuous) {
                 let new = &before[before.partition_point(|entry| index(entry) <= state.position.index)..];
                 if let Some(position) = new.last().and_then(|entry| entry.place) {
-                    match state.store.replay(new, position.revision) {
+                    if matches!(changes, Changes::Encrypted(_)) {
+                        state.content = None;
+                    }
+                    let content = state.content.as_mut();
+                    match content.map_or(Ok(()), |(store, _)| store.replay(new, position.revision)) {
                         Ok(()) => (state.position, state.complete_index) = (position, position.index),
                         Err(error) => self.break_off(&error.into()),
                     }
@@ -287,13 +330,25 @@ impl<E: Engine, G> Pass<'_, E, G> {
     async fn import_next(&mut self) -> Result<bool, Error> {
         let snapshot = self.pending.pop_front().expect("the caller has seen a snapshot");
         (self.progress)(Progress::Verifying(self.total - self.pending.len(), self.total));
-        let (engine, guard) = (self.new_engine)()?;
-        let fetched = self
-            .timeline
-            .fetch_snapshot(&snapshot, self.scratch, self.progress)
-            .await;
-        let store = match fetched.and_then(|fetched| fetched.import(engine, self.progress)) {
-            Ok(store) => store,
+        let content = if snapshot.is_encrypted() && self.timeline.identities.is_empty() {
+            self.timeline.verify_ciphertext(&snapshot).await.map(|has_checksum| {
+                self.undecrypted.snapshots += 1;
+                if !has_checksum {
+                    self.undecrypted.without_checksum.push(snapshot.clone());
+                }
+                None
+            })
+        } else {
+            let (engine, guard) = (self.new_engine)()?;
+            let fetched = self
+                .timeline
+                .fetch_snapshot(&snapshot, self.scratch, self.progress)
+                .await;
+            let store = fetched.and_then(|fetched| fetched.import(engine, self.progress));
+            store.map(|store| Some((store, guard)))
+        };
+        let content = match content {
+            Ok(content) => content,
             // The replayed state stays, as in a restore.
             Err(error @ Error::Corrupt(_)) => {
                 self.add_problem(error.to_string());
@@ -307,8 +362,7 @@ impl<E: Engine, G> Pass<'_, E, G> {
         };
         let position = snapshot.position();
         let restored = Restored {
-            store,
-            _guard: guard,
+            content,
             position,
             complete_index: position.index,
             snapshot_ms: snapshot.time_ms(),
@@ -319,8 +373,9 @@ impl<E: Engine, G> Pass<'_, E, G> {
             // Two leaders can write snapshots in an order other than that of their positions.
             Some(state) if self.is_continuous && state.position.index > position.index => return Ok(false),
             Some(state) if (state.position.index..=state.complete_index).contains(&position.index) => {
-                let is_same = state.store.view().has_same_content(&restored.store.view());
-                if !is_same {
+                if let (Some((replayed, _)), Some((imported, _))) = (&state.content, &restored.content)
+                    && !replayed.view().has_same_content(&imported.view())
+                {
                     self.add_problem(format!(
                         "the snapshot {} differs from the result of replaying the changes up to revision {}",
                         snapshot.file_name(),
@@ -339,20 +394,12 @@ impl<E: Engine, G> Pass<'_, E, G> {
         Ok(true)
     }
 
-    /// Takes the state through the last steps of a restore and the first start of a member, and discards it.
+    /// Checks that a member can start with the state, and discards it.
     fn finish_restore(&mut self) {
         let Some(state) = self.state.take() else { return };
-        let (engine, membership) = (
-            state.store.engine().clone(),
-            Membership::clone(state.store.membership()),
-        );
-        let start = || {
-            state.store.finish_restore(REVISION_BUMP, |_| membership);
-            Store::open(engine.clone(), StoreOptions::default()).flush();
-            Store::open(engine, StoreOptions::default());
-        };
-        // A store reports damage by a panic, which prints the reason.
-        if catch_unwind(AssertUnwindSafe(start)).is_err() {
+        if let Some((store, _guard)) = state.content
+            && !can_start(store)
+        {
             let revision = state.position.revision;
             self.add_problem(format!("a member that is restored to revision {revision} cannot start"));
         }
@@ -378,6 +425,40 @@ impl<E: Engine, G> Pass<'_, E, G> {
             None => self.add_problem("no snapshot is intact".to_owned()),
         }
         self.finish_restore();
+        self.report_undecrypted();
         self.result
     }
+
+    fn report_undecrypted(&mut self) {
+        let Undecrypted {
+            snapshots,
+            objects,
+            without_checksum,
+        } = std::mem::take(&mut self.undecrypted);
+        if snapshots + objects > 0 {
+            self.result.unchecked.push(format!(
+                "whether the encrypted snapshots ({snapshots}) and change objects ({objects}) decrypt and restore"
+            ));
+        }
+        for snapshot in without_checksum {
+            let (name, bytes) = (snapshot.file_name(), snapshot.bytes());
+            if let Some(recorded) = self.base_bytes.get(name).copied().filter(|recorded| *recorded != bytes) {
+                self.add_problem(format!("the snapshot {name} has {bytes} bytes instead of {recorded}"));
+            }
+            let text = format!("whether the snapshot {name} is intact, because it has no stored checksum");
+            self.result.unchecked.push(text);
+        }
+    }
+}
+
+/// Takes a restored state through the last steps of a restore and the first start of a member.
+pub fn can_start<E: Engine>(store: Store<E>) -> bool {
+    let (engine, membership) = (store.engine().clone(), Membership::clone(store.membership()));
+    let start = || {
+        store.finish_restore(REVISION_BUMP, |_| membership);
+        Store::open(engine.clone(), StoreOptions::default()).flush();
+        Store::open(engine, StoreOptions::default());
+    };
+    // A store reports damage by a panic, which prints the reason.
+    catch_unwind(AssertUnwindSafe(start)).is_ok()
 }

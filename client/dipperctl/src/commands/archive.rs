@@ -1,20 +1,14 @@
-//! `snapshot list` and `snapshot verify`, which inspect an archive.
+//! `snapshot list`, which shows the ranges that an archive can restore.
 
-use std::{path::PathBuf, time::Duration};
-
-use archive::{Scope, Verification};
 use clap::Args;
 use dipper_client::restore::RestoreRecord;
 
 use crate::{
-    args::{global::Global, parse::duration},
-    failure::{Exit, Failure},
+    args::global::Global,
+    failure::Failure,
     output::{Format, json, print_line, print_note, timestamp},
-    support::archive::{Location, Reader, open, runtime},
+    support::archive::{open, runtime},
 };
-
-/// Largest amount by which the archive's newest time may be ahead of this host's clock with `--max-age`.
-const CLOCK_SKEW_MAX_MS: u64 = 60_000;
 
 #[derive(Debug, Args)]
 pub struct List {
@@ -104,115 +98,8 @@ fn restore_to_json(record: &RestoreRecord) -> String {
         .end()
 }
 
-#[derive(Debug, Args)]
-pub struct Verify {
-    /// Accepted only to suggest the right command.
-    #[arg(hide = true)]
-    file: Option<String>,
-    #[command(flatten)]
-    location: Location,
-    /// Check only the newest snapshot and the changes after it
-    #[arg(long)]
-    latest: bool,
-    /// Fail if the newest restorable state is older than this, such as 5m
-    #[arg(long, value_parser = duration)]
-    max_age: Option<Duration>,
-    /// Directory for temporary files, which need about 4 times the size of a snapshot [default: $TMPDIR or /tmp]
-    #[arg(long)]
-    scratch_dir: Option<PathBuf>,
-}
-
-impl Verify {
-    pub fn run(self, global: &Global) -> Result<(), Failure> {
-        if let Some(file) = &self.file {
-            let text = format!(
-                "snapshot verify takes an archive, with --from. For a file, run `dipperctl snapshot status {file}`"
-            );
-            return Err(Failure::new(Exit::Error, text));
-        }
-        let format = global.output()?.format;
-        let reader = Reader::open(&runtime()?.block_on(self.location.or_latest())?)?;
-        reader.warn_if_succeeded()?;
-        // The archive is read up to where it ends now, however long that takes.
-        let now_ms = host::unix_ms() as u64;
-        let scope = if self.latest { Scope::Latest } else { Scope::All };
-        let mut report = reader.verify(scope, self.scratch_dir.as_deref())?;
-        if let Some(max_age) = self.max_age.filter(|_| report.snapshots > 0) {
-            report.problems.extend(age_problem(report.time_ms, now_ms, max_age));
-        }
-        if format == Format::Json {
-            print_line(&to_json(&report))?;
-        } else {
-            print_text(&report)?;
-        }
-        if report.problems.is_empty() {
-            return Ok(());
-        }
-        Err(Failure::new(
-            Exit::Error,
-            "the archive has problems; take a backup with `dipperctl snapshot save`",
-        ))
-    }
-}
-
-fn age_problem(newest_ms: u64, now_ms: u64, max_age: Duration) -> Option<String> {
-    let newest = timestamp::format(newest_ms);
-    if newest_ms > now_ms + CLOCK_SKEW_MAX_MS {
-        return Some(format!(
-            "the newest state is dated {newest}, in the future, so its age is unknown. Check the clocks of this host \
-             and of the members"
-        ));
-    }
-    let age = Duration::from_millis(now_ms.saturating_sub(newest_ms));
-    (age > max_age).then(|| {
-        format!("the newest state is of {newest}, older than --max-age. Run `dipperctl doctor` on the cluster")
-    })
-}
-
-fn to_json(report: &Verification) -> String {
-    let gap = |(after, before): &(i64, i64)| {
-        let object = json::Object::new().raw("after_revision", after);
-        object.raw("before_revision", before).end()
-    };
-    let gaps: Vec<_> = report.gaps.iter().map(gap).collect();
-    let problems: Vec<_> = report.problems.iter().map(|text| json::string(text)).collect();
-    let encrypted = encryption(report.encrypted_snapshots, report.snapshots);
-    json::Object::new()
-        .raw("snapshots", report.snapshots)
-        .raw("revision", report.revision)
-        .raw("time", json::string(&timestamp::format(report.time_ms)))
-        .raw("encrypted", json::string(encrypted))
-        .raw("gaps", json::array(&gaps))
-        .raw("problems", json::array(&problems))
-        .end()
-}
-
-fn print_text(report: &Verification) -> Result<(), Failure> {
-    for (after, before) in &report.gaps {
-        print_line(&format!(
-            "gap: nothing between revisions {after} and {before} can be restored"
-        ))?;
-    }
-    for problem in &report.problems {
-        print_line(&format!("problem: {problem}"))?;
-    }
-    if report.snapshots > 0 {
-        print_line(&format!(
-            "newest state: {}; encrypted: {}",
-            timestamp::format(report.time_ms),
-            encryption(report.encrypted_snapshots, report.snapshots)
-        ))?;
-    }
-    print_line(&format!(
-        "restored up to revision {}; intact snapshots: {}; gaps: {}",
-        report.revision,
-        report.snapshots,
-        report.gaps.len()
-    ))
-}
-
 /// Describes how many of the snapshots are encrypted.
-fn encryption(encrypted: usize, total: usize) -> &'static str {
+pub fn encryption(encrypted: usize, total: usize) -> &'static str {
     match encrypted {
         0 => "no",
         all if all == total => "yes",

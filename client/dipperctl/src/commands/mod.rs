@@ -33,5 +33,6 @@ pub mod snapshot;
 pub mod top;
 pub mod txn;
 pub mod undo;
+mod verify;
 pub mod watch;
 pub mod zone;

@@ -21,10 +21,11 @@ use host::{
 use tokio::time::{Instant, timeout};
 
 use super::{
-    archive::{List, Verify},
+    archive::List,
     encryption::{Decrypt, Keygen},
     offline,
     offline_restore::Restore,
+    verify::Verify,
 };
 use crate::{
     args::{global::Global, positional::one_file},
@@ -46,7 +47,7 @@ pub enum Snapshot {
     Restore(Box<Restore>),
     /// List the time ranges that can be restored from an archive (`dipper --backup-to`)
     List(List),
-    /// Restore a whole archive in scratch space, compare checksums and list gaps
+    /// Restore an archive or scheduled backups in scratch space, compare checksums and list gaps
     Verify(Verify),
     /// Create a key pair for encrypted backups, and print the public key
     Keygen(Keygen),

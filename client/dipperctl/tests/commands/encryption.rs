@@ -144,9 +144,9 @@ async fn scheduled_backup(scratch: &Scratch, recipients: &str) -> (String, State
     flags.push(&keys);
     restart_with(&mut cluster, &flags);
     let mut files = Vec::new();
-    wait_for("an encrypted backup as the only file beside its order file", || {
+    wait_for("an encrypted backup as the only visible file", || {
         files = files_below(Path::new(&directory));
-        files.retain(|file| !file.to_string_lossy().ends_with("-order"));
+        files.retain(|file| !file.to_string_lossy().starts_with('.'));
         matches!(&files[..], [only] if only.to_string_lossy().ends_with(".db.age"))
     });
     drop(cluster);

@@ -49,4 +49,5 @@ mod top;
 mod tutorial;
 mod undo;
 mod usability;
+mod verify;
 mod zone;

@@ -8,7 +8,10 @@ use proto::{
     node::{PrefixMove, restore::Phase},
 };
 
-use super::{ArchiveMetrics, BackupMetrics, MembershipMetrics, MetricsSnapshot, ZoneMetrics, exposition::Page};
+use super::{
+    ArchiveMetrics, BackupMetrics, MembershipMetrics, MetricsSnapshot, VerificationMetrics, ZoneMetrics,
+    exposition::Page,
+};
 use crate::status::{Queue, Status};
 
 /// Writes the metrics that are derived from `Status`.
@@ -168,6 +171,24 @@ pub(super) fn shared_archive(page: &mut Page, timeline: Option<u64>) {
     let help = "Present while --backup-to holds this timeline of another cluster.";
     let mut family = page.family("dipper_archive_shared", "gauge", help);
     family.series(&[("timeline", &format!("{id:016x}"))], 1);
+}
+
+/// Writes the results of the recorded verifications, if there are any.
+pub(super) fn verifications(page: &mut Page, verifications: &[VerificationMetrics]) {
+    if verifications.is_empty() {
+        return;
+    }
+    let help =
+        "Whether the last `dipperctl snapshot verify --record` of the archive or the scheduled backups has failed.";
+    let mut family = page.family("dipper_backup_verification_failed", "gauge", help);
+    for each in verifications {
+        family.series(&[("of", each.of)], u8::from(each.has_failed));
+    }
+    let help = "Time since the last `dipperctl snapshot verify --record`; absent before the first.";
+    let mut family = page.family("dipper_backup_verification_age_seconds", "gauge", help);
+    for each in verifications {
+        family.series(&[("of", each.of)], each.age_seconds);
+    }
 }
 
 /// Writes the conditions that keep a member from serving normally.

@@ -71,6 +71,8 @@ pub struct MetricsSnapshot {
     pub archive: Option<ArchiveMetrics>,
     /// A timeline of another cluster in the archive. A standby reports it too, although it has no `archive`.
     pub archive_shared_with: Option<u64>,
+    /// The recorded verifications of the archive and of the scheduled backups.
+    pub verifications: Vec<VerificationMetrics>,
     /// Automatic membership, if it is configured.
     pub membership: Option<MembershipMetrics>,
     /// The member's former data directories that may hold acknowledged writes which the cluster lacks.
@@ -170,6 +172,15 @@ pub struct BackupMetrics {
     pub unpruned_files: u64,
 }
 
+/// The result of the last `dipperctl snapshot verify --record`.
+#[derive(Clone, Copy, Debug)]
+pub struct VerificationMetrics {
+    /// The backups that it has verified: `archive` or `scheduled`.
+    pub of: &'static str,
+    pub has_failed: bool,
+    pub age_seconds: u64,
+}
+
 /// Statistics of the state machine.
 #[derive(Clone, Debug, Default)]
 pub struct StoreMetrics {
@@ -233,6 +244,7 @@ pub fn render(page: &mut Page, snapshot: &MetricsSnapshot, process: &Process) {
     dipper::certificates(page, &snapshot.certificates);
     dipper::backups(page, snapshot.backups, snapshot.archive);
     dipper::shared_archive(page, snapshot.archive_shared_with);
+    dipper::verifications(page, &snapshot.verifications);
     dipper::conditions(page, snapshot);
     dipper::membership(page, snapshot.membership.as_ref(), snapshot.diverged_copies.len());
     dipper::audit(page, snapshot.audit.as_ref());

@@ -161,6 +161,11 @@ fn busy_member() -> MetricsSnapshot {
             failures: 1,
         }),
         archive_shared_with: Some(0xab),
+        verifications: vec![VerificationMetrics {
+            of: "archive",
+            has_failed: false,
+            age_seconds: 6,
+        }],
         backups: Some(BackupMetrics {
             age_seconds: 5,
             failures: 1,

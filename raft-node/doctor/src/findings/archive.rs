@@ -1,6 +1,7 @@
-//! Checks the archive (`--backup-to`), from the metrics that members derive from its storage, and the encryption of all
-//! backups.
+//! Checks the archive (`--backup-to`), from the metrics that members derive from its storage, and the encryption and
+//! verification of all backups.
 
+use display::seconds;
 use jiff::Timestamp;
 
 use super::{Finding, ROLLING_RESTART, advice, bad, ok, quoted_name, restore, series_values};
@@ -10,6 +11,8 @@ const CHECK: &str = "backups";
 const AGE: &str = "dipper_archive_age_seconds";
 /// Maximum archive lag, which allows for brief storage slowdowns.
 const AGE_MAX_SECONDS: f64 = 60.0;
+/// Maximum time between two verifications, which allows a nightly one to be late and slow.
+const VERIFICATION_AGE_MAX_SECONDS: f64 = 36.0 * 3600.0;
 
 /// Returns the findings about the archive. There are none unless a member has `--backup-to`.
 pub fn findings(cluster: &Cluster) -> Vec<Finding> {
@@ -117,6 +120,31 @@ pub fn encryption(cluster: &Cluster) -> Vec<Finding> {
             .step(ROLLING_RESTART),
     };
     vec![finding]
+}
+
+/// Reports the results of `snapshot verify --record`.
+pub fn verifications(cluster: &Cluster) -> Vec<Finding> {
+    let finding = |(of, subject): (&str, &str)| {
+        let highest = |name: &str| {
+            let series = format!("dipper_backup_verification_{name}{{of=\"{of}\"}}");
+            let (member, value) = series_values(cluster, &series).max_by(|(_, a), (_, b)| a.total_cmp(b))?;
+            Some((member.name.clone(), value))
+        };
+        let ((failed_on, failed), (oldest_on, age)) = (highest("failed")?, highest("age_seconds")?);
+        let time = seconds(age.max(1.0));
+        let text = if failed > 0.0 {
+            format!("The last verification of {subject} of {failed_on} has failed")
+        } else if age > VERIFICATION_AGE_MAX_SECONDS {
+            format!("No verification of {subject} of {oldest_on} has finished for {time}")
+        } else {
+            return Some(ok(CHECK, format!("The verification of {subject} passed {time} ago")));
+        };
+        let step = "Read `journalctl -u dipper-verify`, or the log of the chart's CronJob. Then run it again, see \
+                    docs/operate/backup.md#verify-every-night.";
+        Some(bad(CHECK, text).step(step))
+    };
+    let subjects = [("archive", "the archive"), ("scheduled", "the scheduled backups")];
+    subjects.into_iter().filter_map(finding).collect()
 }
 
 fn freshness(cluster: &Cluster) -> Option<Finding> {

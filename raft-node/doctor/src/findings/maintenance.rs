@@ -172,6 +172,7 @@ pub fn backups(cluster: &Cluster) -> Vec<Finding> {
     let mut findings = super::archive::findings(cluster);
     findings.extend(scheduled_backups(cluster));
     findings.extend(unpruned_backups(cluster));
+    findings.extend(super::archive::verifications(cluster));
     // An archive can have no findings while the cluster has no leader.
     let has_none = findings.is_empty() && !super::archive::is_configured(cluster);
     // A member that was not checked may be the one that writes the backups.

@@ -1,9 +1,10 @@
 //! Writes an encrypted backup file. The plaintext never reaches the backup directory.
 //!
 //! A member cannot decrypt the file, so it verifies the ciphertext: the disk must return the bytes that were written.
+//! It stores their checksum in a hidden file beside the backup, so that the check can be repeated without a private key.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     io::{self, Read as _, Write},
     path::{Path, PathBuf},
     sync::Arc,
@@ -57,6 +58,7 @@ impl Backups {
 /// A [`NewFile`] that encrypts its input.
 struct EncryptedFile<C> {
     file: NewFile,
+    path: PathBuf,
     cipher: C,
     /// Checksum of the ciphertext.
     checksum: Context,
@@ -66,6 +68,7 @@ impl<C: Cipher> EncryptedFile<C> {
     fn create(path: &Path, cipher: C) -> io::Result<Self> {
         Ok(Self {
             file: NewFile::create(path)?,
+            path: path.to_owned(),
             cipher,
             checksum: Context::new(&SHA256),
         })
@@ -83,6 +86,9 @@ impl<C: Cipher> EncryptedFile<C> {
                 "the backup changed between writing and reading it back. Check the disk of --backup-dir",
             ));
         }
+        let mut checksum = NewFile::create(&checksum_path(&self.path))?;
+        checksum.write_all(checksum_line(&found, &file_name(&self.path)).as_bytes())?;
+        checksum.keep()?;
         self.file.keep()?;
         Ok(bytes)
     }
@@ -99,6 +105,30 @@ impl<C: Cipher> Write for EncryptedFile<C> {
     fn flush(&mut self) -> io::Result<()> {
         self.file.flush()
     }
+}
+
+/// Returns the file that holds the checksum of the encrypted `backup`.
+pub fn checksum_path(backup: &Path) -> PathBuf {
+    backup.with_file_name(format!(".{}.sha256", file_name(backup)))
+}
+
+/// Formats the checksum of a file as `sha256sum` does.
+pub fn checksum_line(checksum: &Digest, file_name: &str) -> String {
+    format!("{}  {file_name}\n", hex::encode(checksum))
+}
+
+/// Returns whether the encrypted `backup` matches its stored checksum, or `None` if it has none.
+pub fn matches_checksum(backup: &Path) -> io::Result<Option<bool>> {
+    let (found, _) = read_back(backup)?;
+    match fs::read(checksum_path(backup)) {
+        Ok(stored) => Ok(Some(stored == checksum_line(&found, &file_name(backup)).as_bytes())),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+fn file_name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().display().to_string()
 }
 
 /// Returns the checksum and the size of a file.
@@ -120,7 +150,7 @@ fn read_back(path: &Path) -> io::Result<(Digest, u64)> {
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, os::unix::fs::FileExt as _};
+    use std::os::unix::fs::FileExt as _;
 
     use super::*;
 

@@ -39,7 +39,11 @@ use tokio::{
 
 pub use self::offline::{OfflineSnapshot, OfflineStep, save_offline};
 pub use self::{
-    checksum::CHECKSUM_BYTES, encrypted::Cipher, file::SnapshotFile, new_file::NewFile, scratch_file::ScratchFile,
+    checksum::CHECKSUM_BYTES,
+    encrypted::{Cipher, checksum_line, checksum_path, matches_checksum},
+    file::SnapshotFile,
+    new_file::NewFile,
+    scratch_file::ScratchFile,
 };
 use self::{checksum::ChecksumWriter, chunks::ChunkWriter};
 use crate::{limits, resources::priority};

@@ -24,7 +24,7 @@ use crate::{
         auto::Automatic,
         certificates::Certificates,
         space::Space,
-        tasks::{archive, backups},
+        tasks::{archive, backups, verdicts::Verdicts},
     },
 };
 
@@ -42,6 +42,7 @@ pub struct MetricsSource {
     pub traffic: ArcSwapOption<Traffic>,
     pub backup_history: Arc<backups::History>,
     pub archive_progress: Arc<archive::Progress>,
+    pub verdicts: Arc<Verdicts>,
     pub auto: Option<Arc<Automatic>>,
     pub certificates: Certificates,
 }
@@ -114,6 +115,7 @@ impl MetricsSource {
             backups: self.backup_history.facts(),
             archive: self.archive_progress.metrics(),
             archive_shared_with: self.archive_progress.shared_with(),
+            verifications: self.verdicts.metrics(),
             membership: self.auto.as_ref().map(|auto| auto.metrics()),
             audit: audit::log().map(|log| log.report()),
             diverged_copies: self.space.diverged_copies.borrow().clone(),

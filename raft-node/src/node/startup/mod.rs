@@ -408,6 +408,7 @@ impl Core {
             traffic: ArcSwapOption::empty(),
             backup_history: Arc::new(tasks::backups::History::new(config.backups.as_ref())),
             archive_progress: Arc::new(tasks::archive::Progress::new(config.archive.is_some())),
+            verdicts: Arc::default(),
             auto: auto.clone(),
             certificates: self.certificates.clone(),
         });

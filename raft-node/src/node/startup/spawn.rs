@@ -19,8 +19,14 @@ use crate::{
         space::{alarm, delete_space, discard, monitor},
         tasks::{
             archive, backups, certificates, compaction, files, former_peers, integrity, join_secret,
-            lease_grace::LeaseGrace, measure::measure, publish::publish_member, rejections, replacement, restore,
-            root_user, supervisor::supervise, token_clocks, token_key, version, watermarks, zone,
+            lease_grace::LeaseGrace,
+            measure::measure,
+            publish::publish_member,
+            rejections, replacement, restore, root_user,
+            supervisor::supervise,
+            token_clocks, token_key,
+            verdicts::{self, Subject},
+            version, watermarks, zone,
         },
     },
 };
@@ -119,7 +125,9 @@ pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: 
     if let Some(encryption) = config.backup_encryption() {
         slog::info!(logger, "backups are enabled"; "encryption" => encryption);
     }
+    let read_verdict = |subject| verdicts::read(node(), Arc::clone(&service.metrics.verdicts), subject);
     if let Some(schedule) = config.backups.clone() {
+        runtime.spawn(read_verdict(Subject::Scheduled(schedule.directory.clone())));
         let parts = backups::Parts {
             history: Arc::clone(&service.metrics.backup_history),
             backups: Arc::clone(&service.backups),
@@ -142,6 +150,7 @@ pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: 
             backups: Arc::clone(&service.backups),
             history_hold,
         };
+        runtime.spawn(read_verdict(Subject::Archive(archive.clone())));
         let options = archive::Options::of(config, retention, incarnation);
         runtime.spawn(archive::run(node(), parts, archive, options));
     }

@@ -5,7 +5,8 @@
 //! (`token_clocks`), finish member replacements (`replacement`), reload `certificates`, write backups (`backups`,
 //! `archive`), detect corruption (`integrity`), maintain the storage's `files`, `measure` their size, store the peers'
 //! `watermarks`, check their `rejections` and the greetings of `former_peers`, agree on the `join_secret`, watch over a
-//! `restore`, the `moves` of prefixes and a `lease_grace` (`supervisor`), and publish the member's `zone`.
+//! `restore`, the `moves` of prefixes and a `lease_grace` (`supervisor`), read the `verdicts` on backups, and publish the
+//! member's `zone`.
 
 pub mod archive;
 pub mod backups;
@@ -26,6 +27,7 @@ pub mod root_user;
 pub mod supervisor;
 pub mod token_clocks;
 pub mod token_key;
+pub mod verdicts;
 pub mod version;
 pub mod watermarks;
 pub mod zone;

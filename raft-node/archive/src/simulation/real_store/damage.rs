@@ -14,7 +14,7 @@ use proto::{
 
 use super::cluster::{Cluster, restore_dump, settings};
 use crate::{
-    Error, Scope, Settings, Snapshot, Timeline, Until, Verification, names,
+    Error, Identities, Scope, Settings, Snapshot, Timeline, Until, Verification, names,
     simulation::{Random, START_MS, storage::Storage, suggested_index},
 };
 
@@ -161,10 +161,25 @@ impl Archived {
         self.timeline.verify(scope, engines, &|_| {}).await
     }
 
+    /// Checks that a verification without the private key finds what the `full` one has found.
+    async fn check_without_key(&self, full: &Result<Verification, Error>) {
+        let timeline = self.timeline.clone().with_identities(Identities::default());
+        let engines = (&*temp_dir(), || Ok((MemoryEngine::default(), ())));
+        let partial = timeline.verify(Scope::All, engines, &|_| {}).await.unwrap();
+        let Some(full) = full.as_ref().ok().filter(|full| full.problems.is_empty()) else {
+            return assert!(!partial.problems.is_empty(), "{full:?}");
+        };
+        assert_eq!(partial.problems, full.problems);
+        assert_eq!(partial.gaps, full.gaps);
+        assert_eq!((partial.revision, partial.time_ms), (full.revision, full.time_ms));
+        assert_eq!(partial.unchecked.len(), usize::from(full.encrypted_snapshots > 0));
+    }
+
     /// `verify` passes, and finds the same gaps as `list`.
     async fn check_intact(&self) {
         let verified = self.verify(Scope::All).await.unwrap();
         assert_eq!(verified.problems, Vec::<String>::new());
+        self.check_without_key(&Ok(verified.clone())).await;
         let spans = self.timeline.spans().await.unwrap();
         let gaps = spans
             .windows(2)
@@ -296,6 +311,7 @@ impl Archived {
         let claim = names::claim(self.timeline.id());
         let mut harms = damage.iter().filter(|(path, _)| **path != claim);
         let verified = self.verify(Scope::All).await;
+        self.check_without_key(&verified).await;
         let Some(report) = passed(verified.clone()) else {
             return assert!(harms.next().is_some(), "{verified:?}");
         };

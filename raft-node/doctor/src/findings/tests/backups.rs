@@ -127,3 +127,29 @@ fn backups_that_no_retention_covers_get_a_note() {
             .all(|finding| !finding.text.contains("of m1 holds"))
     );
 }
+
+#[test]
+fn failed_or_stopped_verification_is_a_problem() {
+    for (of, failed, age_hours, expected) in [
+        ("archive", 0, 25, None),
+        (
+            "archive",
+            1,
+            1,
+            Some("The last verification of the archive of m1 has failed"),
+        ),
+        (
+            "scheduled",
+            0,
+            37,
+            Some("No verification of the scheduled backups of m1 has finished for 37 h"),
+        ),
+    ] {
+        let metrics = format!(
+            "dipper_backup_verification_failed{{of=\"{of}\"}} {failed}\n\
+             dipper_backup_verification_age_seconds{{of=\"{of}\"}} {}",
+            age_hours * 3600
+        );
+        assert_eq!(problems(&cluster(&[Some(&metrics)])), Vec::from_iter(expected));
+    }
+}

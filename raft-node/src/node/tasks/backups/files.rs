@@ -4,6 +4,7 @@
 //!   dipper-<member id>-20261220T020304Z-<tag>.db   a verified backup, named after the wall time at which it began
 //!   dipper-<member id>-...db.age                   the same, encrypted
 //!   dipper-<member id>-...db.part                  a backup that is being written, or was interrupted
+//!   .dipper-<member id>-...db.age.sha256           the checksum of an encrypted backup
 //!   .dipper-<member id>-<tag>-order                the backups' names, oldest first
 //!   .dipper-<member id>-<tag>-peers                see `writers`, which also explains the tag
 //! ```
@@ -132,7 +133,26 @@ impl BackupFiles {
         for name in &names[..names.len().saturating_sub(keep)] {
             fs::remove_file(self.directory.join(name))?;
         }
+        self.remove_unused_checksums()?;
         recorded
+    }
+
+    /// Removes the checksums of this member's backups that were deleted or renamed, or never finished.
+    fn remove_unused_checksums(&self) -> io::Result<()> {
+        for entry in fs::read_dir(&self.directory)? {
+            let entry = entry?;
+            let name = entry.file_name();
+            let backup = name.to_str().and_then(|name| {
+                let name = name.strip_suffix(".part").unwrap_or(name);
+                self.parse(name.strip_prefix('.')?.strip_suffix(".sha256")?)
+            });
+            if let Some(backup) = backup.filter(|backup| backup.writer() == Some(self.writer))
+                && !self.directory.join(&backup.name).try_exists()?
+            {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
     }
 
     /// Lists the backups. Those that the order file lacks were written after it, and follow in the order of their
@@ -217,6 +237,8 @@ fn parse_time(text: &str) -> Option<SystemTime> {
 
 #[cfg(test)]
 mod tests {
+    use host::snapshots::checksum_path;
+
     use super::*;
 
     const WRITER: Writer = Writer {
@@ -231,6 +253,9 @@ mod tests {
     fn back_up(files: &BackupFiles, now: SystemTime, keep: usize) -> PathBuf {
         let path = files.unused_path(now);
         fs::write(&path, "").unwrap();
+        if files.suffix == ENCRYPTED_SUFFIX {
+            fs::write(checksum_path(&path), "").unwrap();
+        }
         files.add_and_prune(&path, keep).unwrap();
         path
     }
@@ -287,6 +312,8 @@ mod tests {
         written.push(back_up(&plain, day(5), 2));
         let kept: Vec<_> = written.iter().map(|path| path.exists()).collect();
         assert_eq!(kept, [false, false, false, true, true]);
+        let checksums: Vec<_> = written.iter().map(|path| checksum_path(path).exists()).collect();
+        assert_eq!(checksums, [false, false, false, true, false]);
 
         let by_operator = written[4].with_extension("db.age");
         fs::rename(&written[4], &by_operator).unwrap();

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use host::snapshots::Schedule;
+use host::snapshots::{Schedule, checksum_path};
 use proto::node::Membership;
 
 use super::{
@@ -69,7 +69,9 @@ pub fn prune(
     expired.extend(counted.into_iter().filter(|file| file.writer() != Some(own)));
     for file in &expired {
         let same_writer = &by_member[&(file.member_id, file.tag)];
-        let mut paths = vec![files.directory().join(&file.name)];
+        let path = files.directory().join(&file.name);
+        let checksum = checksum_path(&path);
+        let mut paths = vec![path, checksum];
         if let Some(writer) = file.writer()
             && same_writer.iter().all(|other| expired.contains(&other))
         {
