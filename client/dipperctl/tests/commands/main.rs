@@ -12,6 +12,7 @@ mod doctor;
 mod encryption;
 mod endpoints;
 mod etcdctl_parity;
+mod extra_backups;
 mod fill;
 mod follow;
 mod formats;

@@ -1,6 +1,9 @@
 //! Scheduled backups (`--backup-interval`). Each is verified before it gets its final name, and then the oldest ones
 //! are removed. With `--backup-recipients` they are encrypted.
 //!
+//! A restore, a fill or a move makes an *extra* backup due. It does not count toward `--backup-keep`, because the
+//! backups from before may be the way back.
+//!
 //! The schedule and the age metric use the monotonic clock. Only a restart has to estimate the newest backup's age from
 //! wall time. `files` names, orders and prunes the member's backups, and `stranded` those of removed members.
 //! `writers` tells them from the backups of another history.
@@ -10,6 +13,7 @@ mod stranded;
 mod writers;
 
 use std::{
+    collections::BTreeSet,
     io,
     path::{Path, PathBuf},
     sync::{
@@ -27,7 +31,7 @@ use host::{
     resources::disks::available_bytes_beside,
     snapshots::{Backups, Cipher, Head, Schedule},
 };
-use proto::node::{Custody, Membership};
+use proto::node::{Custody, Membership, restore::Phase};
 use slog::{error, info, warn};
 use tokio::time::sleep;
 
@@ -40,7 +44,7 @@ use crate::{
     node::{Node, audit, blocking::blocking},
 };
 
-const RESTORE_POLL_EVERY: Duration = Duration::from_millis(200);
+const RESTORE_POLL_EVERY: Duration = Duration::from_millis(500);
 
 /// The age of the last good backup, and the failure count.
 #[derive(Debug)]
@@ -126,22 +130,22 @@ pub async fn write(node: Arc<Node>, parts: Parts, schedule: Schedule, recipients
     });
     // Before the first backup too: this member may be the replacement of a peer that is about to be removed.
     prune_stranded(&node, &parts.history, &files, &schedule).await;
+    let mut delay = Duration::ZERO;
     // The age of a backup that is dated in the future is unknown, so the next one is due immediately.
     if let Some(age) = newest.and_then(|newest| newest.elapsed().ok()) {
         parts.history.note_good(age);
-        sleep(schedule.interval.saturating_sub(age)).await;
+        delay = schedule.interval.saturating_sub(age);
     }
+    let mut saved = on_disk(&files, BackupFiles::saved_replacements).await;
+    let mut attempted = saved.clone();
     loop {
-        // A restore has made the state partial. The backup that is due follows its end.
-        while node.latest().membership().recorded_custody().is_partial() {
-            sleep(RESTORE_POLL_EVERY).await;
-        }
+        attempted = until_due(&node, delay, &attempted).await;
         let path = on_disk(&files, |files| files.unused_path(SystemTime::now())).await;
         let result = back_up(&node, &parts, path.clone(), recipients.as_ref()).await;
         let is_cleared = node.latest().membership().recorded_custody().is_partial();
         let is_failing = result.is_err() && !is_cleared;
         parts.history.is_failing.store(is_failing, Ordering::Relaxed);
-        let delay = match result {
+        delay = match result {
             Ok(Head { revision, bytes, .. }) => {
                 parts.history.note_good(Duration::ZERO);
                 info!(node.logger, "wrote a backup and verified it"; "path" => %path.display(), "revision" => revision,
@@ -149,13 +153,23 @@ pub async fn write(node: Arc<Node>, parts: Parts, schedule: Schedule, recipients
                 let configured = schedule.directory.join(path.file_name().unwrap_or_default());
                 let fields = Fields::default().text("path", configured.as_os_str().as_encoded_bytes());
                 audit::record("ScheduledBackup", fields.raw("revision", revision));
-                let keep = schedule.keep;
-                if let Err(error) = on_disk(&files, move |files| files.add_and_prune(&path, keep)).await {
+                // A replacement may also have ended during the backup. Another one then follows.
+                let is_extra = !attempted.is_subset(&saved) || !replacements(&node).is_subset(&saved);
+                saved.clone_from(&attempted);
+                let (keep, saved) = (schedule.keep, saved.clone());
+                let add = move |files: &BackupFiles| {
+                    if is_extra {
+                        files.add_extra(&path, &saved)
+                    } else {
+                        files.add_and_prune(&path, keep)
+                    }
+                };
+                if let Err(error) = on_disk(&files, add).await {
                     warn!(node.logger, "cannot remove old backups"; "error" => %error);
                 }
                 schedule.interval
             }
-            Err(_) if is_cleared => continue,
+            Err(_) if is_cleared => Duration::ZERO,
             Err(why) => {
                 parts.history.failures.fetch_add(1, Ordering::Relaxed);
                 error!(node.logger, "cannot write a backup"; "error" => why, "last_good_seconds_ago" =>
@@ -165,8 +179,37 @@ pub async fn write(node: Arc<Node>, parts: Parts, schedule: Schedule, recipients
         };
         // This also follows a failure, which stranded backups may have caused by filling the disk.
         prune_stranded(&node, &parts.history, &files, &schedule).await;
-        sleep(delay).await;
     }
+}
+
+/// Waits for `delay`, or for a replacement that is not `known`. Returns the current replacements.
+async fn until_due(node: &Node, delay: Duration, known: &BTreeSet<String>) -> BTreeSet<String> {
+    let began = Instant::now();
+    loop {
+        let current = replacements(node);
+        let is_due = began.elapsed() >= delay || !current.is_subset(known);
+        // A restore has made the state partial. The backup that is due follows its end.
+        if is_due && !node.latest().membership().recorded_custody().is_partial() {
+            return current;
+        }
+        sleep(RESTORE_POLL_EVERY).await;
+    }
+}
+
+/// Returns a name for each recorded event that has given the cluster keys from elsewhere.
+fn replacements(node: &Node) -> BTreeSet<String> {
+    let view = node.latest();
+    let membership = view.membership();
+    let last = (membership.restore.as_ref()).filter(|restore| restore.phase() == Phase::Finished);
+    // A fill has no record in `restores`, and neither has a restore before cluster version 11.
+    let ids = membership.finished_restores().map(|record| record.id);
+    let ids = ids.chain(last.map(|restore| restore.id));
+    let mut names: BTreeSet<_> = ids.map(|id| format!("restored-{id:x}")).collect();
+    let opened = last.filter(|fill| fill.standby.is_some() && !membership.follows);
+    names.extend(opened.map(|fill| format!("opened-{:x}", fill.id)));
+    let arrived = view.moved().table().arrived.iter();
+    names.extend(arrived.map(|prefix| format!("arrived-{}", prefix.revision)));
+    names
 }
 
 /// Returns the time of the last forced recovery in this member's history, or 0.

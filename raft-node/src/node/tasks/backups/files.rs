@@ -6,6 +6,7 @@
 //!   dipper-<member id>-...db.part                  a backup that is being written, or was interrupted
 //!   .dipper-<member id>-...db.age.sha256           the checksum of an encrypted backup
 //!   .dipper-<member id>-<tag>-order                the backups' names, oldest first
+//!   .dipper-<member id>-<tag>-extra                a line of the replacements that are saved, and the extra backups
 //!   .dipper-<member id>-<tag>-peers                see `writers`, which also explains the tag
 //! ```
 //! Backups are pruned in the order in which they were written. That is the order of their names unless the wall clock
@@ -27,6 +28,8 @@ use crate::log_output::rfc3339;
 
 const SUFFIX: &str = ".db";
 const ENCRYPTED_SUFFIX: &str = ".db.age";
+/// Maximum number of extra backups. A standby that is filled more often than its interval writes no other kind.
+const EXTRAS_MAX: usize = 10;
 
 /// One member's backups in a directory.
 #[derive(Clone)]
@@ -124,13 +127,57 @@ impl BackupFiles {
         }
     }
 
-    /// Records `written` as the newest backup, and removes all but the newest `keep`.
+    /// Returns the replacements that the last [`Self::add_extra`] has recorded. None count if that is unreadable.
+    pub fn saved_replacements(&self) -> BTreeSet<String> {
+        let text = fs::read_to_string(self.writer.extra_path(&self.directory)).unwrap_or_default();
+        let line = text.lines().next().unwrap_or_default();
+        line.split_whitespace().map(str::to_owned).collect()
+    }
+
+    /// Returns the names of the extra backups.
+    pub fn extras(&self) -> io::Result<BTreeSet<String>> {
+        let bytes = unless_missing(fs::read(self.writer.extra_path(&self.directory)))?;
+        Ok(String::from_utf8_lossy(&bytes)
+            .lines()
+            .skip(1)
+            .map(str::to_owned)
+            .collect())
+    }
+
+    /// Records `written` as the newest backup, and as an extra one that follows `replacements`.
+    pub fn add_extra(&self, written: &Path, replacements: &BTreeSet<String>) -> io::Result<()> {
+        let extras = self.extras()?;
+        let mut lines = self.oldest_first()?;
+        lines.retain(|name| extras.contains(name) || written.ends_with(name));
+        lines.insert(0, Vec::from_iter(replacements.iter().map(String::as_str)).join(" "));
+        let recorded = write_lines(&self.writer.extra_path(&self.directory), &lines);
+        self.add_and_prune(written, usize::MAX).and(recorded)
+    }
+
+    /// Returns the backups that `keep` regular ones have replaced, and the extra ones beyond [`EXTRAS_MAX`].
+    pub fn expired(&self, oldest_first: &[String], keep: usize) -> io::Result<Vec<String>> {
+        let extras = self.extras()?;
+        let (mut newer_regular, mut newer_extra) = (0, 0);
+        let mut expired = Vec::new();
+        for name in oldest_first.iter().rev() {
+            let is_extra = extras.contains(name);
+            if newer_regular >= keep || (is_extra && newer_extra >= EXTRAS_MAX) {
+                expired.push(name.clone());
+            }
+            newer_extra += usize::from(is_extra);
+            newer_regular += usize::from(!is_extra);
+        }
+        expired.reverse();
+        Ok(expired)
+    }
+
+    /// Records `written` as the newest backup, and removes those that have [expired](Self::expired).
     pub fn add_and_prune(&self, written: &Path, keep: usize) -> io::Result<()> {
         let mut names = self.oldest_first()?;
         names.sort_by_key(|name| written.ends_with(name));
         // Prunes even if the order cannot be recorded: the cause may be a full disk.
         let recorded = self.record_order(&names);
-        for name in &names[..names.len().saturating_sub(keep)] {
+        for name in self.expired(&names, keep)? {
             fs::remove_file(self.directory.join(name))?;
         }
         self.remove_unused_checksums()?;
@@ -173,9 +220,7 @@ impl BackupFiles {
         if names.is_sorted() && !names.iter().any(|name| name.ends_with(ENCRYPTED_SUFFIX)) {
             return unless_missing(fs::remove_file(path));
         }
-        let mut file = NewFile::create(&path)?;
-        file.write_all((names.join("\n") + "\n").as_bytes())?;
-        file.keep()
+        write_lines(&path, names)
     }
 
     fn own_names(&self, kind: Kind) -> io::Result<BTreeSet<String>> {
@@ -207,6 +252,12 @@ impl BackupFiles {
             kind,
         })
     }
+}
+
+fn write_lines(path: &Path, lines: &[String]) -> io::Result<()> {
+    let mut file = NewFile::create(path)?;
+    file.write_all((lines.join("\n") + "\n").as_bytes())?;
+    file.keep()
 }
 
 pub fn unless_missing<T: Default>(result: io::Result<T>) -> io::Result<T> {
@@ -319,6 +370,34 @@ mod tests {
         fs::rename(&written[4], &by_operator).unwrap();
         back_up(&plain, day(6), 1);
         assert_eq!([written[3].exists(), by_operator.exists()], [false, true]);
+    }
+
+    #[test]
+    fn extra_backups_do_not_count_toward_the_limit() {
+        // `r` is a regular backup and `e` an extra one, oldest first. `-` was pruned.
+        for (written, kept) in [
+            ("rre", "rre"),
+            ("rreee", "rreee"),
+            ("rrer", "-rer"),
+            ("rrerr", "---rr"),
+            ("rreeeeeeeeeee", "rr-eeeeeeeeee"),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let files = BackupFiles::new(directory.path().to_owned(), WRITER);
+            let write = |(number, kind): (u64, char)| {
+                if kind == 'r' {
+                    return (back_up(&files, day(number), 2), kind);
+                }
+                let (path, replacements) = (files.unused_path(day(number)), [format!("restored-{number}")].into());
+                fs::write(&path, "").unwrap();
+                files.add_extra(&path, &replacements).unwrap();
+                assert_eq!(files.saved_replacements(), replacements);
+                (path, kind)
+            };
+            let paths: Vec<_> = (1..).zip(written.chars()).map(write).collect();
+            let left = paths.iter().map(|(path, kind)| if path.exists() { *kind } else { '-' });
+            assert_eq!(left.collect::<String>(), kept);
+        }
     }
 
     #[test]

@@ -42,19 +42,17 @@ pub fn prune(
         by_member.entry((file.member_id, file.tag)).or_default().push(file);
     }
     let mut unpruned = Unpruned {
-        names: files.oldest_first()?,
+        names: files.expired(&files.oldest_first()?, schedule.keep)?,
         error: None,
     };
-    unpruned
-        .names
-        .truncate(unpruned.names.len().saturating_sub(schedule.keep));
+    let extras = files.extras()?;
     let (mut counted, mut expired) = (Vec::new(), Vec::new());
     let own = files.writer();
     for (&(id, tag), listed) in &by_member {
         let backups = listed.iter().filter(|file| file.kind == Kind::Backup);
         let is_related = tag.is_some_and(|tag| related.contains(&tag));
         if (id, tag) == (own.member_id, Some(own.tag)) {
-            counted.extend(backups);
+            counted.extend(backups.filter(|file| !extras.contains(&file.name)));
         } else if (is_related && membership.member(id).is_some()) || is_writing(listed, schedule.interval, now) {
             // That member prunes them.
         } else if is_related && membership.removed.contains(&id) {
@@ -76,6 +74,7 @@ pub fn prune(
             && same_writer.iter().all(|other| expired.contains(&other))
         {
             paths.push(writer.order_path(files.directory()));
+            paths.push(writer.extra_path(files.directory()));
             paths.push(writer.peers_path(files.directory()));
         }
         // Members that share the directory delete the same files.

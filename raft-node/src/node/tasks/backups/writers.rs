@@ -56,6 +56,11 @@ impl Writer {
         directory.join(format!(".dipper-{:x}-{}-order", self.member_id, self.tag))
     }
 
+    /// Returns the file that lists this writer's extra backups.
+    pub fn extra_path(self, directory: &Path) -> PathBuf {
+        directory.join(format!(".dipper-{:x}-{}-extra", self.member_id, self.tag))
+    }
+
     /// Returns the file that lists the tags of this writer's history.
     pub fn peers_path(self, directory: &Path) -> PathBuf {
         directory.join(format!(".dipper-{:x}-{}{PEERS_SUFFIX}", self.member_id, self.tag))
