@@ -131,6 +131,7 @@ fn start(config: &Config, ending: Arc<Ending>, logger: &Logger) -> Result<Outcom
             "usable_bytes" => usable_bytes, "memory_budget_bytes" => config.memory.bytes());
     }
     check_open_files(raise_open_files()?)?;
+    config.check_backups_are_durable()?;
     node::audit::start(config, logger)?;
     supervisor.extend_timeout_during(|| import_etcd_restore(&config.data_dir, config.wal_dir.as_deref(), logger))?;
     for directory in config.directories() {

@@ -21,8 +21,12 @@ use raft_node::config::{Config, Parsed};
 use testkit::{
     Cluster, Kind,
     copies::{State, add_lease_and_user},
+    ctl::dipperctl,
+    files::copy_tree,
+    process::all_text,
     programs, request,
     rpc::block_on,
+    text::assert_contains,
     wait::Wait,
 };
 
@@ -425,7 +429,10 @@ fn automatic_backup_replaces_the_previous_one_and_its_age_is_exported_as_a_metri
     let old = Cluster::start(Kind::Dipper, 1, &flags);
     let names = || -> Vec<PathBuf> {
         let entries = fs::read_dir(&place).into_iter().flatten();
-        entries.map(|entry| entry.unwrap().path()).collect()
+        let paths = entries.map(|entry| entry.unwrap().path());
+        paths
+            .filter(|path| !path.to_str().unwrap().ends_with("-owner"))
+            .collect()
     };
     let is_whole = |names: &[PathBuf]| matches!(names, [one] if one.extension().is_some_and(|end| end == "db"));
     let deadline = Instant::now() + Duration::from_mins(1);
@@ -552,4 +559,99 @@ fn member_without_a_quorum_writes_no_scheduled_backup() {
     WAIT.until("a failed backup", || cluster.metric(0, "dipper_backup_failing") > 0.0);
     assert!(cluster.member(0).log_text().contains("no quorum has confirmed"));
     assert_eq!(backups_in(&directory), [first]);
+}
+
+#[test]
+fn copy_of_a_member_leaves_the_backups_of_the_original_to_it() {
+    let mut original = Cluster::prepare_dipper(1, &[]);
+    let directory = original.directory().join("backups");
+    schedule_backups(&mut original, 0, &directory);
+    original.start_all();
+    let first = await_backup(&directory, &[]);
+    original.stop(0, Duration::from_mins(1));
+    let old = backdate(&first);
+
+    let mut copy = Cluster::prepare_dipper(1, &[]);
+    copy_tree(&original.member(0).data_dir, &copy.member(0).data_dir);
+    schedule_backups(&mut copy, 0, &directory);
+    copy.start_all();
+    let of_copy = await_backup(&directory, std::slice::from_ref(&old));
+    await_unpruned(&copy, 0, 1);
+    copy.stop(0, Duration::from_mins(1));
+    assert!(old.exists());
+
+    let of_copy = backdate(&of_copy);
+    original.restart_ready(0);
+    WAIT.until("the original to prune its backup", || !old.exists());
+    assert!(of_copy.exists());
+    copy.restart_ready(0);
+    WAIT.until("the copy to prune its backup", || !of_copy.exists());
+    assert_eq!(backups_in(&directory).len(), 2);
+}
+
+#[test]
+fn member_writes_no_plaintext_backup_while_a_peer_has_recipients() {
+    let mut cluster = Cluster::prepare_dipper(2, &[]);
+    let directory = cluster.directory().join("backups");
+    schedule_backups(&mut cluster, 0, &directory);
+    cluster.member_mut(0).set_flag("backup-interval", "10s");
+    let key = cluster.directory().join("key");
+    let key = dipperctl(&["snapshot", "keygen", key.to_str().unwrap()]);
+    cluster
+        .member_mut(1)
+        .set_flag("backup-recipients", key.lines().next().unwrap());
+    cluster.start_all();
+    let refusal = "member m1 has --backup-recipients";
+    cluster.member_mut(0).await_log(refusal, Duration::from_mins(1));
+    assert_eq!(cluster.metric(0, "dipper_backup_failing"), 1.0);
+    assert_eq!(backups_in(&directory), [] as [PathBuf; 0]);
+
+    cluster.stop(1, Duration::from_mins(1));
+    let arguments = &mut cluster.member_mut(1).arguments;
+    arguments.retain(|flag| !flag.starts_with("--backup-recipients"));
+    cluster.restart_ready(1);
+    await_backup(&directory, &[]);
+}
+
+#[test]
+#[ignore = "make test-faults: needs root for mounts"]
+fn backups_on_the_root_file_system_of_a_container_are_refused() {
+    // Runs its arguments on an overlay that has this machine's directories, and the current one as /volume.
+    const CONTAINER: &str = r#"set -e
+        mount --mkdir -t tmpfs tmpfs layers
+        mkdir layers/lower layers/upper layers/work layers/root
+        mount -t overlay -o lowerdir=layers/lower,upperdir=layers/upper,workdir=layers/work overlay layers/root
+        for directory in /*/; do mount --mkdir --rbind "$directory" "layers/root$directory"; done
+        mount --mkdir --bind . layers/root/volume
+        mount --mkdir --bind layers/root/permanent layers/root/permanent
+        exec chroot layers/root "$@""#;
+    let volume = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let cluster = Cluster::prepare_dipper(1, &["--backup-interval=1h"]);
+    let member = cluster.member(0);
+    let run = |flags: &str| {
+        let mut command = Command::new("timeout");
+        command.args(["60", "unshare", "--mount", "sh", "-c", CONTAINER, "sh"]);
+        command
+            .arg(&member.binary)
+            .args(&member.arguments)
+            .args(flags.split(' '));
+        let output = command.current_dir(volume.path()).output().unwrap();
+        (output.status.code(), all_text(&output))
+    };
+    for (flags, refused) in [
+        ("--backup-dir=/a/b", "--backup-dir: /a/b"),
+        ("--backup-dir=/a --check", "--backup-dir: /a"),
+        ("--backup-dir=/volume/a --backup-to=file:///b", "--backup-to: /b"),
+    ] {
+        let (code, text) = run(&format!("--data-dir=/volume/data {flags}"));
+        assert_contains(&text, &format!("{refused} is on the container's root file system"));
+        assert_eq!(code, Some(1));
+    }
+    for flags in [
+        "--data-dir=/volume/data --backup-dir=/volume/a --backup-to=/permanent/b",
+        "--data-dir=/data --backup-dir=/a",
+    ] {
+        let (code, text) = run(&format!("{flags} --check"));
+        assert_eq!(code, Some(0), "{text}");
+    }
 }

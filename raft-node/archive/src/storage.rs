@@ -125,6 +125,11 @@ impl Archive {
         &self.name
     }
 
+    /// Returns the archive's directory, unless it is in a bucket.
+    pub fn directory(&self) -> Option<&std::path::Path> {
+        self.directory.as_ref().map(Directory::path)
+    }
+
     /// Returns a message for each accepted setting that is probably a mistake.
     pub fn warnings(&self) -> &[String] {
         &self.warnings

@@ -287,6 +287,18 @@ impl Config {
         })
     }
 
+    /// Refuses backups to a directory that would be lost with the member's container.
+    pub fn check_backups_are_durable(&self) -> Result<(), StartError> {
+        let scheduled = self
+            .backups
+            .iter()
+            .map(|schedule| ("--backup-dir", &*schedule.directory));
+        let archive = (self.archive.iter()).filter_map(|(archive, _)| Some(("--backup-to", archive.directory()?)));
+        scheduled
+            .chain(archive)
+            .try_for_each(|(flag, directory)| host::data_dir::check_outlives_container(flag, directory, &self.data_dir))
+    }
+
     /// Returns the directories that the member has opened, even if others have since taken their paths.
     pub fn auto_dir(&self) -> AutoDir {
         AutoDir {

@@ -56,6 +56,10 @@ impl Directory {
         }
     }
 
+    pub fn path(&self) -> &std::path::Path {
+        &self.path
+    }
+
     async fn open(&self) -> Result<&Opened> {
         let open = || {
             let path = self.path.clone();

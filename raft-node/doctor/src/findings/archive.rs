@@ -91,8 +91,11 @@ fn has_archive(report: &MemberReport) -> bool {
     report.now.get(AGE).is_some() || is_set(report, "backup-to")
 }
 
-fn has_recipients(report: &MemberReport) -> bool {
-    is_set(report, "backup-recipients") || is_set(report, "backup-recipients-file")
+impl MemberReport {
+    /// Returns whether the member has public keys to encrypt its backups to.
+    pub fn has_recipients(&self) -> bool {
+        is_set(self, "backup-recipients") || is_set(self, "backup-recipients-file")
+    }
 }
 
 /// Reports whether the members that write backups encrypt them.
@@ -103,7 +106,7 @@ pub fn encryption(cluster: &Cluster) -> Vec<Finding> {
         if !is_set(report, "backup-to") && report.now.get("dipper_backup_age_seconds").is_none() {
             continue;
         }
-        if has_recipients(report) {
+        if report.has_recipients() {
             is_any_encrypted = true;
         } else if is_set(report, "name") {
             // Only a member that reports its flags is known to lack the keys.
@@ -196,8 +199,8 @@ fn not_restorable(cluster: &Cluster, age: f64, search_logs: &str) -> Finding {
         ),
         Some((leader, report))
             if is_set(report, "name")
-                && !has_recipients(report)
-                && cluster.reports().any(|(_, other)| has_recipients(other)) =>
+                && !report.has_recipients()
+                && cluster.reports().any(|(_, other)| other.has_recipients()) =>
         {
             (
                 format!("the leader, {}, has no --backup-recipients", leader.name),

@@ -7,12 +7,12 @@ use std::{
 };
 
 use rustix::{
-    fs::{Access, FlockOperation, access, flock},
+    fs::{Access, AtFlags, CWD, FlockOperation, StatxFlags, access, flock, statfs, statx},
     io::Errno,
 };
 
 use super::{Format, KnownPeers, MemberPaths, check_free, check_names, check_separate, in_use, pending_import};
-use crate::{ClusterId, MemberId, StartError};
+use crate::{Cause, ClusterId, MemberId, StartError};
 
 /// Runs the startup checks on the directories. Returns the member ID and cluster ID stored there, or `None` if no
 /// member has been initialized yet. An error is the same error that startup would report, except that of [`check_lock`].
@@ -89,6 +89,46 @@ pub fn check_access(directory: &Path) -> Result<(), StartError> {
         }
     }
     Ok(())
+}
+
+/// Refuses a `directory` of `flag` on the root file system of a container, unless the data would vanish with it too.
+pub fn check_outlives_container(flag: &str, directory: &Path, data_dir: &Path) -> Result<(), StartError> {
+    const OVERLAY: u32 = 0x794c_7630;
+    const TMPFS: u32 = 0x0102_1994;
+    // On other hosts this must not touch `directory`, which may be a share that hangs.
+    let root = Mount::of("/".as_ref()).filter(|root| root.kind == OVERLAY);
+    let is_data_durable = || Mount::of(data_dir).is_some_and(|data| ![OVERLAY, TMPFS].contains(&data.kind));
+    if root.is_none() || !is_data_durable() || Mount::of(directory) != root {
+        return Ok(());
+    }
+    let text = format!(
+        "{flag}: {} is on the container's root file system, so the backups would be lost with the container. Mount a \
+         volume there, or use a bucket for --backup-to. If this root file system is permanent, bind-mount the directory \
+         onto itself",
+        directory.display()
+    );
+    Err(StartError::new(Cause::Unusable, text))
+}
+
+#[derive(PartialEq, Eq)]
+struct Mount {
+    /// The magic number of the file system.
+    kind: u32,
+    /// 0 before Linux 5.8.
+    id: u64,
+}
+
+impl Mount {
+    /// Returns the mount of `path`, or of its nearest existing ancestor.
+    fn of(path: &Path) -> Option<Self> {
+        let path = path::absolute(path).ok()?;
+        let existing = path.ancestors().find(|level| level.exists())?;
+        let found = statx(CWD, existing, AtFlags::empty(), StatxFlags::MNT_ID);
+        Some(Self {
+            kind: statfs(existing).ok()?.f_type as u32,
+            id: found.map_or(0, |found| found.stx_mnt_id),
+        })
+    }
 }
 
 /// Checks that no other process is using the directory. The check briefly takes a shared lock, which does not affect a

@@ -64,7 +64,7 @@ pub use self::{
     archive_file::{has_used_archive, record_used_archive},
     auto::{AutoDir, AutoRecord, Contents, DivergedCopy, Held, Phase, Volumes},
     certificate_files::{CertificateFiles, CertificatePem},
-    check::{check, check_access, check_lock},
+    check::{check, check_access, check_lock, check_outlives_container},
     directory::{AUDIT_HEAD, directory_warnings, make_directory},
     etcd_files::pending_import,
     etcd_wal::read_restored,

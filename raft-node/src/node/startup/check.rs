@@ -75,6 +75,9 @@ pub fn check(config: &Config, logger: &Logger) -> Vec<Finding> {
     if let Some((archive, _)) = &config.archive {
         findings.push(("backup storage", super::archive_storage::check(archive)));
     }
+    if let Err(error) = config.check_backups_are_durable() {
+        findings.push(("backup volume", Err(error)));
+    }
     if let Some(encryption) = config.backup_encryption() {
         findings.push(("backup encryption", Ok(encryption.to_owned())));
     }

@@ -133,6 +133,9 @@ pub fn tasks(runtime: &Runtime, service: &Arc<Service>, config: &Config, found: 
             backups: Arc::clone(&service.backups),
             state_root: service.space.state_root.clone(),
             incarnation,
+            peer_urls: (config.initial_advertise_peer_urls.iter())
+                .map(ToString::to_string)
+                .collect(),
         };
         runtime.spawn(backups::write(
             node(),

@@ -1,5 +1,5 @@
 //! Scheduled backups (`--backup-interval`). Each is verified before it gets its final name, and then the oldest ones
-//! are removed. With `--backup-recipients` they are encrypted.
+//! are removed. With `--backup-recipients` they are encrypted, and `plaintext` refuses them if only a peer has that flag.
 //!
 //! A restore, a fill or a move makes an *extra* backup due. It does not count toward `--backup-keep`, because the
 //! backups from before may be the way back.
@@ -9,6 +9,7 @@
 //! `writers` tells them from the backups of another history.
 
 mod files;
+mod plaintext;
 mod stranded;
 mod writers;
 
@@ -107,6 +108,8 @@ pub struct Parts {
     /// The state directory.
     pub state_root: PathBuf,
     pub incarnation: Incarnation,
+    /// The value of `--initial-advertise-peer-urls`. A copy of the member has the original's in its membership.
+    pub peer_urls: Vec<String>,
 }
 
 /// Writes backups as long as the member runs. A restart does not make them more frequent.
@@ -115,21 +118,14 @@ pub async fn write(node: Arc<Node>, parts: Parts, schedule: Schedule, recipients
         return;
     }
     node.until_reported().await;
-    let writer = Writer {
-        member_id: node.identity.member_id,
-        tag: Tag::new(&parts.incarnation, forced_ms(&node)),
-    };
-    let mut files = BackupFiles::new(host::data_dir::pinned::resolve(&schedule.directory), writer);
-    if recipients.is_some() {
-        files = files.encrypted();
-    }
+    let files = own_files(&node, &parts, &schedule, recipients.as_ref()).await;
     let newest = on_disk(&files, BackupFiles::prepare).await.unwrap_or_else(|error| {
         warn!(node.logger, "cannot list earlier backups"; "directory" => %schedule.directory.display(),
             "error" => %error);
         None
     });
     // Before the first backup too: this member may be the replacement of a peer that is about to be removed.
-    prune_stranded(&node, &parts.history, &files, &schedule).await;
+    prune_stranded(&node, &parts, &files, &schedule).await;
     let mut delay = Duration::ZERO;
     // The age of a backup that is dated in the future is unknown, so the next one is due immediately.
     if let Some(age) = newest.and_then(|newest| newest.elapsed().ok()) {
@@ -140,6 +136,8 @@ pub async fn write(node: Arc<Node>, parts: Parts, schedule: Schedule, recipients
     let mut attempted = saved.clone();
     loop {
         attempted = until_due(&node, delay, &attempted).await;
+        // The directory may have been mounted since.
+        let files = own_files(&node, &parts, &schedule, recipients.as_ref()).await;
         let path = on_disk(&files, |files| files.unused_path(SystemTime::now())).await;
         let result = back_up(&node, &parts, path.clone(), recipients.as_ref()).await;
         let is_cleared = node.latest().membership().recorded_custody().is_partial();
@@ -178,8 +176,25 @@ pub async fn write(node: Arc<Node>, parts: Parts, schedule: Schedule, recipients
             }
         };
         // This also follows a failure, which stranded backups may have caused by filling the disk.
-        prune_stranded(&node, &parts.history, &files, &schedule).await;
+        prune_stranded(&node, &parts, &files, &schedule).await;
     }
+}
+
+/// Returns the member's backups, and claims their tag.
+async fn own_files(node: &Node, parts: &Parts, schedule: &Schedule, recipients: Option<&Recipients>) -> BackupFiles {
+    let directory = host::data_dir::pinned::resolve(&schedule.directory);
+    let (member_id, peer_urls) = (node.identity.member_id, parts.peer_urls.clone());
+    let mut tag = Tag::new(&parts.incarnation, forced_ms(node));
+    let files = blocking(move || {
+        if tag.is_claimed_by_other(&directory, &peer_urls) {
+            tag = tag.of_copy(&peer_urls);
+        }
+        // The directory is then missing or not writable, which the backup reports.
+        drop(tag.claim(&directory, &peer_urls));
+        BackupFiles::new(directory, Writer { member_id, tag })
+    });
+    let files = files.await;
+    if recipients.is_some() { files.encrypted() } else { files }
 }
 
 /// Waits for `delay`, or for a replacement that is not `known`. Returns the current replacements.
@@ -218,16 +233,21 @@ fn forced_ms(node: &Node) -> u64 {
 }
 
 /// Prunes the backups of removed members, and reports the old backups that remain.
-async fn prune_stranded(node: &Node, history: &History, files: &BackupFiles, schedule: &Schedule) {
+async fn prune_stranded(node: &Node, parts: &Parts, files: &BackupFiles, schedule: &Schedule) {
     // No new backup replaces them.
     if node.latest().custody() == Custody::Moved {
         return;
     }
     let (membership, schedule) = (Membership::clone(node.latest().membership()), schedule.clone());
     let (peers, forced_ms) = (Arc::clone(&node.peers), forced_ms(node));
+    let is_copy = files.writer().tag != Tag::new(&parts.incarnation, forced_ms);
     let prune = move |files: &BackupFiles| {
         let incarnations = peers.incarnations().into_iter();
-        let tags: Vec<_> = incarnations.map(|peer| Tag::new(&peer, forced_ms)).collect();
+        let mut tags: Vec<_> = incarnations.map(|peer| Tag::new(&peer, forced_ms)).collect();
+        // The tags of peers that are copies would relate this history to that of their originals.
+        let members = membership.members.iter();
+        let peer_urls: Vec<_> = members.flat_map(|member| member.peer_urls.clone()).collect();
+        tags.retain(|tag| !is_copy && !tag.is_claimed_by_other(files.directory(), &peer_urls));
         let related = files.writer().related_tags(files.directory(), &tags)?;
         // Prunes even if the tags cannot be recorded: the cause may be a full disk.
         let recorded = files.writer().record_tags(files.directory(), &related);
@@ -243,7 +263,7 @@ async fn prune_stranded(node: &Node, history: &History, files: &BackupFiles, sch
         warn!(node.logger, "cannot remove old backups"; "error" => %error);
     }
     let count = unpruned.names.len() as u64;
-    if history.unpruned.swap(count, Ordering::Relaxed) != count
+    if parts.history.unpruned.swap(count, Ordering::Relaxed) != count
         && let Some(name) = unpruned.names.first()
     {
         warn!(node.logger, "found old backups that --backup-keep has not deleted"; "files" => count,
@@ -260,6 +280,9 @@ async fn back_up(node: &Node, parts: &Parts, path: PathBuf, recipients: Option<&
     }
     if node.latest().custody() == Custody::Moved {
         return Err("a move has closed the cluster, so its state is not current. Back up the destination".to_owned());
+    }
+    if recipients.is_none() {
+        plaintext::check(node).await?;
     }
     let published = Arc::clone(&node.published);
     let (directory, state) = (path.parent().map(Path::to_owned), parts.state_root.clone());

@@ -8,6 +8,7 @@
 //!   .dipper-<member id>-<tag>-order                the backups' names, oldest first
 //!   .dipper-<member id>-<tag>-extra                a line of the replacements that are saved, and the extra backups
 //!   .dipper-<member id>-<tag>-peers                see `writers`, which also explains the tag
+//!   .dipper-<tag>-owner                            likewise
 //! ```
 //! Backups are pruned in the order in which they were written. That is the order of their names unless the wall clock
 //! was set back. The order file exists only then, or to tell the member's encrypted backups from those that an operator's

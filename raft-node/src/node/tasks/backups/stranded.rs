@@ -76,6 +76,7 @@ pub fn prune(
             paths.push(writer.order_path(files.directory()));
             paths.push(writer.extra_path(files.directory()));
             paths.push(writer.peers_path(files.directory()));
+            paths.push(writer.tag.claim_path(files.directory()));
         }
         // Members that share the directory delete the same files.
         let removed = paths.iter().try_for_each(|path| unless_missing(fs::remove_file(path)));

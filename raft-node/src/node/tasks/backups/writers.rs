@@ -3,6 +3,9 @@
 //! IDs cannot do that: a wiped cluster with the same flags has the same ones, and so has a copy that was started with
 //! `--force-new-cluster`. A backup's name therefore has a [`Tag`], which differs in both cases.
 //!
+//! A plain copy of a data directory has the same tag, so a member claims its tag in the backup directory, with its peer
+//! URLs. A member that finds the tag claimed for other URLs takes another one, and counts as another history.
+//!
 //! A replacement has to prune the backups of a member that it may never have met. So each member lists the tags of its
 //! history in the directory, starting with those of its peers. Two lists with a tag in common are of one history.
 
@@ -25,7 +28,41 @@ pub struct Tag(pub u32);
 
 impl Tag {
     pub fn new(incarnation: &Incarnation, forced_ms: u64) -> Self {
-        let hash = digest(&SHA256, &[&incarnation[..], &forced_ms.to_be_bytes()].concat());
+        Self::hash(&[&incarnation[..], &forced_ms.to_be_bytes()].concat())
+    }
+
+    /// Returns the tag of a copy of this tag's data directory, which runs at `peer_urls`.
+    pub fn of_copy(self, peer_urls: &[String]) -> Self {
+        Self::hash(format!("{self} {}", peer_urls.join(",")).as_bytes())
+    }
+
+    /// Returns the file that lists the peer URLs of the member that uses this tag.
+    pub fn claim_path(self, directory: &Path) -> PathBuf {
+        directory.join(format!(".dipper-{self}-owner"))
+    }
+
+    /// Returns whether this tag is claimed for none of `peer_urls`. An unreadable claim counts, which only keeps more
+    /// backups.
+    pub fn is_claimed_by_other(self, directory: &Path, peer_urls: &[String]) -> bool {
+        match fs::read_to_string(self.claim_path(directory)) {
+            Ok(text) => !text.lines().any(|claimed| peer_urls.iter().any(|url| url == claimed)),
+            Err(error) => error.kind() != io::ErrorKind::NotFound,
+        }
+    }
+
+    /// Claims this tag for `peer_urls`, unless it is claimed already.
+    pub fn claim(self, directory: &Path, peer_urls: &[String]) -> io::Result<()> {
+        let path = self.claim_path(directory);
+        if path.try_exists()? {
+            return Ok(());
+        }
+        let mut file = NewFile::create(&path)?;
+        writeln!(file, "{}", peer_urls.join("\n"))?;
+        file.keep()
+    }
+
+    fn hash(bytes: &[u8]) -> Self {
+        let hash = digest(&SHA256, bytes);
         let first = hash.as_ref().first_chunk().expect("the hash has 32 bytes");
         Self(u32::from_be_bytes(*first))
     }
