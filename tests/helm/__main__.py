@@ -10,13 +10,14 @@ from lib.kube import launcher, pod_logs, tools
 from lib.kube.kubectl import kubectl
 from lib.kube.node import LOGS, Node
 
-from . import compose, faults, objects, options, recovery, rendering, restore, upgrades
+from . import compose, faults, objects, options, recovery, rendering, restore, scaling, upgrades
 
 PARTS: dict[str, Callable[..., None]] = {
     "rendering": rendering.test,
     "objects": objects.test,
     "faults": faults.test,
     "upgrades": upgrades.test,
+    "scaling": scaling.test,
     "recovery": recovery.test,
     "restore": restore.test,
     "secrets": options.test_secrets,

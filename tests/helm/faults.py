@@ -2,7 +2,7 @@
 
 import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 
 from lib.common import check, check_refused, log, require, wait_for
@@ -34,7 +34,7 @@ def test() -> None:
         scenario.corrupt_file()
         scenario.scale("Scale from 3 to 5", 5)
         scenario.refuse_unsafe_upgrades()
-        scenario.scale("Scale from 5 to 3", 3, then=scenario.refuse_restart)
+        scenario.scale("Scale from 5 to 3", 3)
         scenario.scale("Scale to 5 with the old volumes", 5)
     scenario.reinstall()
     release.uninstall()
@@ -127,12 +127,11 @@ class Scenario:
         is_kept = any(path.read_bytes() == damaged for path in volume.rglob(table.name))
         check(is_kept, f"{pod} did not keep the damaged file {table.name}")
 
-    def scale(self, title: str, size: int, then: Callable[[], None] = lambda: None) -> None:
+    def scale(self, title: str, size: int) -> None:
         release = self.release
         members, containers = release.await_redundancy(), release.containers()
         with self.planned_step(title):
             release.apply({"replicaCount": size})
-            then()
             members_after = release.await_redundancy()
         containers_after = release.containers()
         for pod in members.keys() & members_after.keys():
@@ -145,9 +144,6 @@ class Scenario:
         check_refused(lambda: apply({"replicaCount": 3, "image.tag": images.VERSION}), "in one upgrade")
         check_refused(lambda: apply({"tls.peer.enabled": False}), "would change the peer URLs")
         check_refused(lambda: apply({"clusterDomain": "other.local"}), "would change the peer URLs")
-
-    def refuse_restart(self) -> None:
-        check_refused(lambda: self.release.apply({"image.tag": images.VERSION}), "was just scaled down")
 
     def reinstall(self) -> None:
         log("uninstall, and install again on the same volumes")

@@ -4,7 +4,8 @@
 # Number of members: 1, 3, 5 or 7. Change it with `helm upgrade`, not with `kubectl scale`.
 replicaCount: 3
 
-# Refuse an upgrade that would lose the quorum, or change the members' names or peer URLs.
+# Refuse an upgrade that would lose the quorum, or change the members' names or peer URLs. When scaling down, remove the
+# members before their pods.
 upgradeChecks: true
 
 image:

@@ -6,7 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use testkit::ports::Port;
+use testkit::{Cluster, Kind, ports::Port, text::assert_contains};
 
 use super::members::{DIPPERCTL, Members};
 
@@ -85,4 +85,30 @@ fn member_replace_prints_command_that_works_on_the_same_host() {
     new.kill().unwrap();
     new.wait().unwrap();
     assert!(status.success() && end.contains(" has replaced "), "{end}{progress}");
+}
+
+#[test]
+fn member_list_waits_until_the_members_are_the_named_voters() {
+    let mut cluster = Cluster::start(Kind::Dipper, 1, &[]);
+    cluster.add_newcomer(true);
+    let members = cluster.rpc(0).member_list().unwrap().members;
+    let learner = members.iter().find(|member| member.is_learner).unwrap().id;
+    let mut command = Command::new("timeout");
+    command.args([
+        "60",
+        DIPPERCTL,
+        "--endpoints",
+        cluster.client_url(0),
+        "member",
+        "list",
+        "--wait-for=m0",
+    ]);
+    let mut waiting = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut notes = BufReader::new(waiting.stderr.take().unwrap()).lines();
+    assert_contains(&notes.next().unwrap().unwrap(), &format!("{learner:x} (unstarted)"));
+    assert!(waiting.try_wait().unwrap().is_none());
+    cluster.rpc(0).member_remove(learner).unwrap();
+    let output = waiting.wait_with_output().unwrap();
+    assert!(output.status.success());
+    assert_eq!(String::from_utf8_lossy(&output.stdout).lines().count(), 1);
 }

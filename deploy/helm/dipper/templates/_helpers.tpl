@@ -125,6 +125,15 @@ If tls.client.enabled is unset, an existing release keeps what it has, because a
 {{ end -}}
 {{- end -}}
 
+{{/* The client URLs of the declared members, separated by commas. */}}
+{{- define "dipper.endpoints" -}}
+{{- $urls := list -}}
+{{- range until (int .Values.replicaCount) -}}
+{{- $urls = append $urls (printf "%s://%s-%d.%s:2379" (include "dipper.clientScheme" $) (include "dipper.fullname" $) . (include "dipper.podDomain" $)) -}}
+{{- end -}}
+{{- join "," $urls -}}
+{{- end -}}
+
 {{- define "dipper.rootSecret" -}}
 {{ .Values.auth.existingSecret | default (printf "%s-root" (include "dipper.fullname" .)) }}
 {{- end -}}

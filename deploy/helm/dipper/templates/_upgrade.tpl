@@ -38,15 +38,7 @@
 
 {{- if lt $new $quorum -}}
 {{- $advice := ternary "Scale down by 2 members at a time" "To get a single member, restore a backup into a new release" (gt $new 1) -}}
-{{- fail (printf "cannot scale from %d to %d members: the pods are deleted before their members are removed, and that needs a quorum of %d. %s" $old $new $quorum $advice) -}}
-{{- end -}}
-
-{{- /* Members see the new list when the kubelet refreshes the ConfigMap, which takes up to 90 s by default. */ -}}
-{{- with get $annotations "dipper/scaled-down-at" -}}
-{{- $wait := sub (add (atoi .) 180) (now | unixEpoch | atoi) -}}
-{{- if and (gt $wait 0) (or (lt $new $old) $restarts) -}}
-{{- fail (printf "the cluster was just scaled down, and stopping another pod before the old members are removed could lose the quorum. Try again in %d s, or set upgradeChecks=false once `dipperctl member list` shows %d members" $wait $old) -}}
-{{- end -}}
+{{- fail (printf "cannot scale from %d to %d members: the leader removes members only if a quorum of %d remains. %s" $old $new $quorum $advice) -}}
 {{- end -}}
 
 {{- $down := list -}}
@@ -62,13 +54,13 @@
 {{- end -}}
 
 {{- if and (lt $new $old) $restarts -}}
-{{- fail "cannot scale down and restart the pods in one upgrade, because too few members would be running. Change only replicaCount first" -}}
+{{- fail "cannot scale down and restart the pods in one upgrade, because the members are removed with the settings that they have now. Change only replicaCount first" -}}
 {{- end -}}
 
 {{- with $down -}}
 {{- $pod := printf "%s-%d" $name (first .) -}}
 {{- if and (lt $new $old) (lt (first .) $new) -}}
-{{- fail (printf "cannot scale down while pod %s is not ready: the remaining members must form a quorum of the old cluster. Check `kubectl logs %s`" $pod $pod) -}}
+{{- fail (printf "cannot scale down while pod %s is not ready: the leader removes members only while the remaining ones are healthy. Check `kubectl logs %s`" $pod $pod) -}}
 {{- end -}}
 {{- /*
 A rolling update starts at the highest ordinal, and waits until each new pod is ready. It therefore stops a ready pod while

@@ -32,4 +32,9 @@ spec:
       from:
         {{- toYaml . | nindent 8 }}
     {{- end }}
+    - ports: [{port: 2379}]
+      from:
+        - podSelector:
+            matchLabels:
+              {{- include "dipper.toolLabels" (list . "scale-down") | nindent 14 }}
 {{- end }}

@@ -8,20 +8,13 @@
 {{- if and $running .Values.upgradeChecks }}
 {{- include "dipper.checkUpgrade" (list . $running $checksum) }}
 {{- end }}
-{{- $scaledDownAt := dig "metadata" "annotations" "dipper/scaled-down-at" "" $running }}
-{{- if lt (int .Values.replicaCount) (int (dig "spec" "replicas" 0 $running)) }}
-{{- $scaledDownAt = now | unixEpoch }}
-{{- end }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   {{- include "dipper.metadata" (list . "") | nindent 2 }}
-  # The next upgrade's checks read these.
+  # The next upgrade's checks read this.
   annotations:
     dipper/pod-checksum: {{ quote $checksum }}
-    {{- with $scaledDownAt }}
-    dipper/scaled-down-at: {{ quote . }}
-    {{- end }}
 spec:
   replicas: {{ int .Values.replicaCount }}
   serviceName: {{ include "dipper.fullname" . }}-headless

@@ -18,12 +18,14 @@ use self::{initial_cluster::initial_cluster, replace::replace};
 use crate::{
     args::{global::Global, parse::items},
     failure::{Exit, Failure},
-    output::{Fields, Format, Output, json},
+    output::{Fields, Format, Output, json, print_note},
     support::member_id::member_id,
 };
 
 /// Default timeout of `member remove`. It leaves a member behind a load balancer its default `--drain-delay`.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Interval between the requests of `member list --wait-for`.
+const LIST_EVERY: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Subcommand)]
 pub enum Member {
@@ -32,6 +34,9 @@ pub enum Member {
         /// Linearizable(l) or Serializable(s)
         #[arg(long, default_value = "l")]
         consistency: String,
+        /// First wait until the members have exactly these comma-separated names, and all are voters
+        #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+        wait_for: Vec<String>,
     },
     /// Add a member to the cluster
     Add {
@@ -96,7 +101,12 @@ impl Member {
             output.require(Format::EXCEPT_FIELDS_AND_TABLE)?;
         }
         match self {
-            Self::List { consistency } => list(&client, output, &consistency).await,
+            Self::List { consistency, wait_for } => {
+                if !wait_for.is_empty() {
+                    await_voters(&client, items(&wait_for)).await?;
+                }
+                list(&client, output, &consistency).await
+            }
             Self::Add { args, peers, learner } => {
                 let name = match &args[..] {
                     [name] => name,
@@ -135,6 +145,32 @@ impl Member {
                 replace(global, &member, &items(&peers.peer_urls), no_wait).await
             }
         }
+    }
+}
+
+/// Waits until the cluster consists of the voters `names`.
+async fn await_voters(client: &Client, mut names: Vec<String>) -> Result<(), Failure> {
+    names.sort();
+    let describe = |member: &Listed| match (member.name.as_str(), member.is_learner) {
+        ("", _) => format!("{:x} (unstarted)", member.id),
+        (name, true) => format!("{name} (learner)"),
+        (name, false) => name.to_owned(),
+    };
+    let mut reported = Vec::new();
+    loop {
+        let list = client
+            .member_list_with(MemberListRequest { linearizable: true })
+            .await?;
+        let mut members: Vec<_> = list.members.iter().map(describe).collect();
+        members.sort();
+        if members == names {
+            return Ok(());
+        }
+        if members != reported {
+            print_note(&format!("Waiting: the members are {}", members.join(", ")));
+            reported = members;
+        }
+        tokio::time::sleep(LIST_EVERY).await;
     }
 }
 
