@@ -19,6 +19,8 @@ EMPTY_DIR = f"extraVolumes[0].emptyDir.medium=,{MOUNT}"
 CLIENT_CERTIFICATES = "tls.client.enabled=true,tls.client.requireCertificate=true"
 PLAINTEXT = "tls.client.enabled=false"
 CERT_MANAGER = "tls.certManager.enabled=true,tls.certManager.issuerRef.name=ca"
+STANDBY = "standby.enabled=true,auth.existingSecret=root"
+OF_ENDPOINTS = f"{STANDBY},standby.endpoints={{https://a.example:2379,https://b.example:2379}}"
 # The argument of `--set`, and a part of the message that refuses it.
 REFUSED = [
     ("replicaCount=2", "must be 1, 3, 5 or 7"),
@@ -120,6 +122,15 @@ REFUSED = [
     ("terminationGracePeriodSeconds=0", "needs 15 s"),
     ("extraArgs={--drain-delay=1s,--drain-delay=25.1s}", "needs 31 s"),
     ("extraEnv[0].name=ETCD_DRAIN_DELAY,extraEnv[0].value=1m30s", "needs 95 s"),
+    # Standbys.
+    (STANDBY, "exactly one of"),
+    (f"{OF_ENDPOINTS},standby.archiveClaim=a", "exactly one of"),
+    (f"{OF_ENDPOINTS},standby.clientCertificate=true", "needs standby.tlsSecret"),
+    (f"{OF_ENDPOINTS},standby.identitySecret=a", "needs standby.archiveUrl"),
+    (f"{STANDBY},standby.archiveClaim=a,standby.tlsSecret=a", "needs standby.endpoints"),
+    (f"{OF_ENDPOINTS},standby.extraArgs={{--end}}", "must not contain --end"),
+    (f"{OF_ENDPOINTS},archive.existingClaim=a,archive.autoRestore=true", "once the standby is open"),
+    ("standby.enabled=true,standby.archiveClaim=a", "password of the source's root"),
     # Services that are unreachable or open.
     ("service.type=LoadBalancer", "List the clients' addresses"),
     ("service.type=NodePort", "Add an ipBlock"),
@@ -149,6 +160,7 @@ VERIFIED = [
     (BUCKET, ["--from=s3://localhost"]),
     (f"{BUCKET},verify=null", ["--from=s3://localhost"]),
     (f"{BUCKET},verify.enabled=false", []),
+    (f"{BUCKET},{OF_ENDPOINTS}", []),
     ("archive.existingClaim=a,verify.extraArgs={--latest}", ["--from=/mnt/archive", "--latest"]),
     (f"{BUCKET},verify.identitySecret=a", ["--from=s3://localhost", "--identity=/etc/dipper/identity/identity"]),
     (f"{CLAIM}=/a,extraArgs={{--backup-dir=/a/b,--backup-to=/a/c}}", ["--backup-dir=/a/b", "--from=/a/c"]),
@@ -200,6 +212,7 @@ ZONE_VARIABLE = "name: ETCD_ZONE valueFrom: fieldRef: fieldPath: metadata.labels
 OPTIONAL = [
     "global",
     "commonLabels",
+    "standby",
     "nameOverride",
     "terminationGracePeriodSeconds",
     "topologySpreadConstraints",
@@ -236,6 +249,7 @@ def test() -> None:
         value = field(render(setting), path)
         check(value == expected, f"with {setting}, {path} is {value!r} instead of {expected!r}")
     check_verification()
+    check_standby()
     check_zones()
     check_labels()
     check_spread()
@@ -250,6 +264,43 @@ def check_verification() -> None:
         if job:
             container = tool_container(field(job, "spec jobTemplate spec template"))
             check(container["args"] == ["snapshot", "verify", "--record", *flags], f"with {setting}: {container}")
+
+
+def check_standby() -> None:
+    check(f"Deployment/{NAME}-follow" not in render(f"{OF_ENDPOINTS},standby.enabled=false"), "follow runs although it is disabled")
+    source = "standby.tlsSecret=a,standby.clientCertificate=true,standby.existingSecret=b"
+    objects = render(f"{OF_ENDPOINTS},{source},monitoring.serviceMonitor.enabled=true")
+    spec = objects[f"Deployment/{NAME}-follow"]["spec"]
+    check((spec["replicas"], spec["strategy"]) == (1, {"type": "Recreate"}), f"two pods may follow: {spec}")
+    container = tool_container(spec["template"])
+    check("livenessProbe" not in container and field(container, "readinessProbe httpGet path") == "/health", "wrong probes")
+    check(container["envFrom"] == [{"secretRef": {"name": "b"}}], "the source's credentials are missing")
+    expected = {
+        "ENDPOINTS": "https://a.example:2379,https://b.example:2379",
+        "CACERT": "/etc/dipper/source-tls/ca.crt",
+        "CERT": "/etc/dipper/source-tls/tls.crt",
+        "KEY": "/etc/dipper/source-tls/tls.key",
+        "DESTINATION": ",".join(f"https://{NAME}-{i}.{NAME}-headless.default.svc.cluster.local:2379" for i in range(3)),
+        "DEST_CACERT": "/etc/dipper/client-tls/ca.crt",
+        "DEST_USER": "root",
+        "DEST_PASSWORD": {"secretKeyRef": {"name": "root", "key": "password"}},
+        "LISTEN_METRICS": "0.0.0.0:2383",
+        "SCRATCH_DIR": "/tmp",
+    }
+    check(variables(container) == expected, f"follow has the variables {variables(container)}")
+    selector = {"matchLabels": spec["template"]["metadata"]["labels"]}
+    check({"podSelector": selector} in field(objects, f"NetworkPolicy/{NAME} spec ingress -1 from"), "follow is blocked")
+    for path in (f"NetworkPolicy/{NAME}-follow spec podSelector", f"PodMonitor/{NAME}-follow spec selector"):
+        check(field(objects, path) == selector, f"{path} does not select the pod")
+
+    objects = render(f"{STANDBY},standby.archiveClaim=a,standby.identitySecret=b")
+    found = variables(tool_container(field(objects, f"Deployment/{NAME}-follow spec template")))
+    archive = found.get("ENDPOINTS"), found["FROM"], found["IDENTITY"]
+    check(archive == (None, "/mnt/source", "/etc/dipper/identity/identity"), f"follow has the variables {found}")
+
+
+def variables(container: Json) -> dict[str, Json]:
+    return {each["name"].removeprefix("ETCDCTL_"): each.get("value", each.get("valueFrom")) for each in container["env"]}
 
 
 def tool_container(pod: Json) -> Json:

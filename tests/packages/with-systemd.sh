@@ -52,11 +52,23 @@ timeout 60 sh -c 'until journalctl -u dipper-guard | grep -q "the guard is activ
 rm /etc/default/dipper-guard
 guard=$(systemctl show --property MainPID --value dipper-guard)
 
+# The service of follow is installed but not enabled, and fills a standby from inside its sandbox.
+[ "$(systemctl is-enabled dipper-follow) $(stat -c %a /etc/default/dipper-follow)" = "disabled 600" ]
+standby=http://127.0.0.1:12379
+systemd-run --quiet --unit standby dipper --data-dir /tmp/standby --listen-client-urls $standby --advertise-client-urls $standby \
+    --listen-peer-urls http://127.0.0.1:12380 --initial-advertise-peer-urls http://127.0.0.1:12380
+printf '%s\n' ETCDCTL_ENDPOINTS=127.0.0.1:2379 ETCDCTL_DESTINATION=$standby >>/etc/default/dipper-follow
+systemctl enable --now dipper-follow 2>/dev/null
+timeout 60 sh -c "until dipperctl --endpoints $standby get survives 2>/dev/null | grep -qx kill; do sleep 0.2; done"
+follow=$(systemctl show --property MainPID --value dipper-follow)
+
 last=$(process)
 [ -e "/proc/$last" ]
 apt-get remove -qq -y dipper >/dev/null
 [ ! -e "/proc/$last" ] || { echo "the member outlives its package"; exit 1; }
 [ ! -e "/proc/$guard" ] || { echo "the guard outlives its package"; exit 1; }
+[ ! -e "/proc/$follow" ] || { echo "follow outlives its package"; exit 1; }
+systemctl stop standby
 dpkg --purge dipper >/tmp/purge.log
 grep -q "the data in /var/lib/dipper is kept" /tmp/purge.log
 only_data_is_left /tmp/before

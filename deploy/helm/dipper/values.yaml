@@ -95,6 +95,28 @@ verify:
   # Defaults to the members' resources.
   resources: {}
 
+# A Deployment of `dipperctl follow`, which fills this release from another cluster and keeps it up to date. It needs
+# ephemeral storage for a snapshot of the source. Set one of endpoints, archiveUrl and archiveClaim.
+standby:
+  enabled: false
+  # The client URLs of the source.
+  endpoints: []
+  # The source's archive, in a bucket or on a claim.
+  archiveUrl: ""
+  archiveClaim: ""
+  # Secret whose keys become environment variables: ETCDCTL_USER and ETCDCTL_PASSWORD for the source, or those of its bucket.
+  existingSecret: ""
+  # Secret with the source's ca.crt.
+  tlsSecret: ""
+  # Present tls.crt and tls.key of that Secret to the source.
+  clientCertificate: false
+  # Secret whose key `identity` holds the private keys of an encrypted archive.
+  identitySecret: ""
+  # Further flags, such as --prefix=/registry/.
+  extraArgs: []
+  # Defaults to the members' resources.
+  resources: {}
+
 # All fixed, because Kubernetes does not allow a StatefulSet's claims to change.
 persistence:
   # 3 times the default quota of 2 GiB, and room for the files that a repair sets aside.
@@ -160,6 +182,7 @@ serviceAccount:
 
 # These need the Prometheus Operator.
 monitoring:
+  # A standby also gets a PodMonitor for `dipperctl follow`.
   serviceMonitor:
     enabled: false
     interval: 15s

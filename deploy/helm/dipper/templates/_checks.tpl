@@ -40,6 +40,7 @@
 {{- fail "the chart no longer has restore values. Remove them, or with --reuse-values add `--set restore.existingClaim=,restore.path=,restore.bumpAbove=0`. To restore a backup, run `dipperctl restore` (docs/operate/helm.md#restore-a-backup)" -}}
 {{- end -}}
 {{- include "dipper.checkUnused" . -}}
+{{- include "dipper.checkStandby" . -}}
 {{- include "dipper.checkLabels" . -}}
 {{- include "dipper.checkService" . -}}
 {{- include "dipper.checkFlags" . -}}
@@ -79,6 +80,32 @@
 {{- range $key := list "storageClass" "defaultStorageClass" -}}
 {{- if and (dig "global" $key "" $.Values.AsMap) (not $.Values.persistence.storageClass) (not (contains "/charts/" $.Template.BasePath)) -}}
 {{- fail (printf "global.%s has no effect. Remove it, and set persistence.storageClass if this is a new release" $key) -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+{{- end -}}
+
+{{/* The other values may stay when standby.enabled is turned off, as it is in a failover. */}}
+{{- define "dipper.checkStandby" -}}
+{{- with .Values.standby -}}
+{{- if .enabled -}}
+{{- if ne (list .endpoints .archiveUrl .archiveClaim | compact | len) 1 -}}
+{{- fail "standby.enabled needs exactly one of standby.endpoints, standby.archiveUrl and standby.archiveClaim" -}}
+{{- else if and .clientCertificate (not .tlsSecret) -}}
+{{- fail "standby.clientCertificate needs standby.tlsSecret" -}}
+{{- else if and .tlsSecret (not .endpoints) -}}
+{{- fail "standby.tlsSecret needs standby.endpoints" -}}
+{{- else if and .identitySecret .endpoints -}}
+{{- fail "standby.identitySecret needs standby.archiveUrl or standby.archiveClaim" -}}
+{{- else if and $.Values.auth.enabled (not $.Values.auth.existingSecret) -}}
+{{- fail "a standby takes the source's users, so a generated password would stop working. Set auth.existingSecret to a Secret with the password of the source's root, or auth.enabled=false if the source has no authentication" -}}
+{{- else if $.Values.archive.autoRestore -}}
+{{- fail "archive.autoRestore would fill the members that standby.enabled needs empty. Set it once the standby is open" -}}
+{{- end -}}
+{{- range .extraArgs -}}
+{{- if eq (splitList "=" . | first) "--end" -}}
+{{- fail "standby.extraArgs must not contain --end, which every restart of the pod would repeat (docs/operate/helm.md#run-a-standby)" -}}
+{{- end -}}
 {{- end -}}
 {{- end -}}
 {{- end -}}

@@ -34,7 +34,9 @@ spec:
     {{- end }}
     - ports: [{port: 2379}]
       from:
+        {{- range list "scale-down" "follow" }}
         - podSelector:
             matchLabels:
-              {{- include "dipper.toolLabels" (list . "scale-down") | nindent 14 }}
+              {{- include "dipper.toolLabels" (list $ .) | nindent 14 }}
+        {{- end }}
 {{- end }}

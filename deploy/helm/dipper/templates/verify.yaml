@@ -2,6 +2,10 @@
 {{- $verify := .Values.verify | default dict }}
 {{- $flags := include "dipper.extraFlags" . | fromJson }}
 {{- $archive := .Values.archive.url | default (and .Values.archive.existingClaim "/mnt/archive") | default (get $flags "--backup-to") }}
+{{- /* A standby writes no archive. */}}
+{{- if dig "standby" "enabled" false .Values.AsMap }}
+{{- $archive = "" }}
+{{- end }}
 
 {{- /* The members' own volumes, the disks of their nodes and paths with their names are out of reach. */}}
 {{- $volumes := list }}
