@@ -58,6 +58,9 @@ fn main() -> io::Result<()> {
     // Keep `Command` small.
     prost.boxed(".dipper.node.PrefixMove.arrival");
     prost.boxed(".dipper.node.Follow.opening");
+    prost.boxed(".dipper.node.Follow.heartbeat");
+    prost.boxed(".dipper.node.RestoreStep.step.commit_refill");
+    prost.boxed(".dipper.node.Staging.refill");
     prost.boxed(".dipper.node.MoveStep.step.receive");
     prost.boxed(".dipper.node.RestoreStep.step.stage");
     prost.extern_path(".dipper.node.ReplicatedTxn", "crate::ReplicatedTxn");

@@ -397,3 +397,45 @@ tests:
           - {labels: 'ALERTS{alertname="dipperMemberBehind", alertstate="firing", severity="warning", job="etcd", instance="m1:2379"}', value: 1}
           - {labels: 'ALERTS{alertname="dipperLeasesCannotExpire", alertstate="firing", severity="critical", job="etcd"}', value: 1}
           - {labels: 'ALERTS{alertname="dipperBackupOld", alertstate="firing", severity="warning", job="etcd", instance="m1:2379"}', value: 1}
+
+  - name: the protections that run beside the members stop after 10 minutes
+    interval: 1m
+    input_series:
+      - {series: 'dipper_backup_verification_failed{job="etcd", instance="m1:2379", of="archive"}', values: '0x10 1x20'}
+      - {series: 'dipper_backup_verification_age_seconds{job="etcd", instance="m1:2379", of="scheduled"}', values: '129000+60x30'}
+      - {series: 'dipper_archive_shared{job="etcd", instance="m1:2379", timeline="a"}', values: '_x11 1x20'}
+      - {series: 'dipper_archive_shared{job="etcd-standby", instance="m4:2379", timeline="a"}', values: '1x30'}
+      - {series: 'dipper_standby{job="etcd-standby", instance="m4:2379"}', values: '1x30'}
+      - {series: 'dipper_standby_lag_seconds{job="etcd-standby", instance="m4:2379"}', values: '2x10 62+60x20'}
+      - {series: 'dipper_standby_lag_seconds{job="etcd-standby", instance="m5:2379"}', values: '900+60x30'}
+      - {series: 'dipper_guard_has_quorum{job="dipper-guard", instance="h1:2382"}', values: '1x10 0x20'}
+      - {series: 'dipper_guard_gaps{job="dipper-guard", instance="h2:2382"}', values: '0x10 1x20'}
+      - {series: 'up{job="dipper-guard", instance="h3:2382"}', values: '1x10 0x20'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 10m, exp_samples: []}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 16m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="dipperBackupVerificationFailed", alertstate="firing", severity="critical", job="etcd", of="archive"}', value: 1}
+          - {labels: 'ALERTS{alertname="dipperBackupVerificationOld", alertstate="firing", severity="warning", job="etcd", of="scheduled"}', value: 1}
+          - {labels: 'ALERTS{alertname="dipperArchiveShared", alertstate="firing", severity="warning", job="etcd", timeline="a"}', value: 1}
+          - {labels: 'ALERTS{alertname="dipperStandbyBehind", alertstate="firing", severity="critical", job="etcd-standby"}', value: 1}
+          - {labels: 'ALERTS{alertname="dipperGuardInactive", alertstate="firing", severity="warning", job="dipper-guard", instance="h1:2382"}', value: 1}
+          - {labels: 'ALERTS{alertname="dipperGuardInactive", alertstate="firing", severity="warning", job="dipper-guard", instance="h2:2382"}', value: 1}
+          - {labels: 'ALERTS{alertname="dipperGuardInactive", alertstate="firing", severity="warning", job="dipper-guard", instance="h3:2382"}', value: 1}
+
+  - name: a hold outlasts the upgrade by a week, and another cluster's has no effect
+    interval: 5m
+    input_series:
+      - {series: 'dipper_cluster_version_held{job="etcd", instance="m1:2379"}', values: '1x2100'}
+      - {series: 'dipper_cluster_version{job="etcd", instance="m1:2379"}', values: '10x2100'}
+      - {series: 'dipper_cluster_version_supported{job="etcd", instance="m1:2379"}', values: '11x2100'}
+      - {series: 'dipper_cluster_version_held{job="etcd-new", instance="m2:2379"}', values: '1x2100'}
+      - {series: 'dipper_cluster_version{job="etcd-new", instance="m2:2379"}', values: '11x2100'}
+      - {series: 'dipper_cluster_version_supported{job="etcd-new", instance="m2:2379"}', values: '11x2100'}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 167h, exp_samples: []}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 169h
+        exp_samples:
+          - {labels: 'ALERTS{alertname="dipperClusterVersionHeld", alertstate="firing", severity="warning", job="etcd"}', value: 1}

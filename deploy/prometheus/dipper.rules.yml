@@ -353,11 +353,11 @@ groups:
     rules:
       - alert: dipperCertificateEndsSoon
         expr: dipper_certificate_ends_seconds - time() < 14 * 24 * 3600
-        for: 1h
+        for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.job }}: the {{ $labels.side }} certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}"
+          summary: "{{ $labels.job }}: the {{ $labels.side }} certificate of {{ $labels.instance }}, or its CA, ends in {{ $value | humanizeDuration }}"
           description: >-
             After that no new connection to this member succeeds. Replace the files; the member reads them again by itself
             (docs/operate/secure.md#renew-and-revoke).
@@ -418,3 +418,69 @@ groups:
           description: >-
             The member tries again every minute. Its log says `cannot write a backup`, with the reason: most often the
             directory is full or cannot be written (docs/operate/backup.md#scheduled-backups).
+
+      - alert: dipperBackupVerificationFailed
+        expr: max without (instance) (dipper_backup_verification_failed) == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }}: the last verification of the backups ({{ $labels.of }}) has failed"
+          description: >-
+            A restore may fail too. Read `journalctl -u dipper-verify`, or the log of the chart's CronJob, and run it again
+            (docs/operate/backup.md#verify-every-night).
+
+      - alert: dipperBackupVerificationOld
+        expr: max without (instance) (dipper_backup_verification_age_seconds) > 36 * 3600
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }}: the backups ({{ $labels.of }}) were last verified {{ $value | humanizeDuration }} ago"
+          description: >-
+            The timer or the CronJob has stopped, or cannot write its result (docs/operate/backup.md#verify-every-night).
+
+      # A standby may share the archive of the cluster that it replaces, because it writes none.
+      - alert: dipperArchiveShared
+        expr: max without (instance) (dipper_archive_shared unless ignoring (timeline) dipper_standby == 1) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }}: another cluster writes the timeline {{ $labels.timeline }} to this cluster's archive"
+          description: >-
+            A restore could pick the wrong cluster. Give each running cluster its own --backup-to
+            (docs/reference/formats.md#timelines).
+
+      # A member that lags has missed heartbeats, so the freshest one counts.
+      - alert: dipperStandbyBehind
+        expr: min without (instance) (dipper_standby_lag_seconds) > 60
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }}: the standby was last current {{ $value | humanizeDuration }} ago"
+          description: >-
+            A failover would lose the source's later writes. Check the source, and `journalctl -u dipper-follow`
+            (docs/operate/migrate.md#run-follow-as-a-service).
+
+      - alert: dipperGuardInactive
+        expr: dipper_guard_has_quorum == 0 or dipper_guard_gaps > 0 or up{job=~".*dipper-guard.*"} == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }}: the guard on {{ $labels.instance }} does not protect its clients"
+          description: >-
+            It is down, reaches no quorum, or cannot watch every member, so a dead host would stall the clients there. Its log
+            gives the reason (docs/operate/guard.md).
+
+      - alert: dipperClusterVersionHeld
+        expr: >-
+          max without (instance) (dipper_cluster_version_held) == 1
+          and min without (instance) (dipper_cluster_version_supported - dipper_cluster_version) > 0
+        for: 168h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }}: --hold-cluster-version has kept the cluster on its old version for a week"
+          description: >-
+            The features of the new version are off, and the next upgrade needs it. Unless you may still roll back, remove the
+            flag (docs/operate/deploy.md#hold-the-cluster-version).

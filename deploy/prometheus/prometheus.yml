@@ -14,3 +14,7 @@ scrape_configs:
     # Members with TLS (docs/operate/secure.md) need this, and a certificate where they ask clients for one:
     # scheme: https
     # tls_config: {ca_file: ca.crt, cert_file: prometheus.crt, key_file: prometheus.key}
+  # The guards of docs/operate/guard.md, with "dipper-guard" in the job's name. A standby is a cluster with its own job.
+  # - job_name: dipper-guard
+  #   static_configs:
+  #     - targets: [10.0.0.1:2382, 10.0.0.2:2382, 10.0.0.3:2382]

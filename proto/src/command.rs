@@ -183,8 +183,12 @@ impl Command {
                 step: Some(Step::Stage(stage)),
                 ..
             })) => {
-                let changes = stage.chunk.iter_mut().flat_map(|chunk| &mut chunk.changes);
-                changes.map(|change| &mut change.value).collect()
+                let Some(chunk) = &mut stage.chunk else {
+                    return Vec::new();
+                };
+                let loaded = chunk.load.iter_mut().flat_map(|load| &mut load.keys);
+                let changed = chunk.changes.iter_mut().map(|change| &mut change.value);
+                changed.chain(loaded.map(|key| &mut key.value)).collect()
             }
             Some(Op::MoveStep(MoveStep {
                 step: Some(move_step::Step::Load(load)),
@@ -214,8 +218,11 @@ impl MoveStep {
 impl RestoreStep {
     /// Returns whether this step needs [`crate::STAGED_RESTORES_FROM`].
     pub fn is_staged(&self) -> bool {
-        use Step::{Commit, Finish, Prepare, Stage, Swap};
-        matches!(self.step, Some(Prepare(_) | Stage(_) | Commit(_) | Swap(_) | Finish(_)))
+        use Step::{Commit, CommitRefill, Finish, Prepare, Stage, Swap};
+        matches!(
+            self.step,
+            Some(Prepare(_) | Stage(_) | Commit(_) | CommitRefill(_) | Swap(_) | Finish(_))
+        )
     }
 
     /// Returns whether this step changes nothing that clients can see.

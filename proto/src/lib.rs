@@ -35,6 +35,7 @@ pub use command::{Askers, CommandRow, Counted, Growth, Subject, batch_version, i
 pub use custody::{Access, CLOSED_FOR_RESTORE, LEASE_GRACE_MAX, MovePhase};
 pub use error::{Code, Error};
 pub use lineage::EXCERPT_TERMS;
+pub use membership::STANDBY_LAG_MAX;
 pub use prefixes::Prefixes;
 pub use range::{KeyRange, prefix_end};
 pub use reason::Reason;

@@ -45,6 +45,7 @@ impl Lineage {
             terms: self.terms[omitted..].to_vec(),
             known_from: (omitted > 0).then(|| self.terms[0].index),
             earlier_terms: Vec::new(),
+            start_revisions: Vec::new(),
             ..*self
         }
     }

@@ -2,7 +2,13 @@
 
 use std::time::Duration;
 
-use crate::node::{Member, Membership, Restore, RestoreRecord, restore::Phase};
+use crate::{
+    STAGED_RESTORES_FROM,
+    node::{Member, Membership, Restore, RestoreRecord, Staging, restore::Phase},
+};
+
+/// The lag above which a standby no longer counts as a current copy of its source.
+pub const STANDBY_LAG_MAX: Duration = Duration::from_mins(1);
 
 impl Membership {
     /// Returns the member with this ID.
@@ -31,6 +37,23 @@ impl Membership {
         self.restore
             .as_ref()
             .is_some_and(|restore| restore.phase() == Phase::Swapping)
+    }
+
+    /// Returns whether records are being removed and inserted without events, so that no history may refer to them.
+    pub fn is_replacing_records(&self) -> bool {
+        self.is_cleared() || (self.is_swapping() && self.follows)
+    }
+
+    /// Returns how long ago a standby had all changes of its source. `None` for any other cluster, and for one whose
+    /// version cannot record that.
+    pub fn standby_lag(&self, now_ms: u64) -> Option<Duration> {
+        let is_known = self.follows && self.version >= STAGED_RESTORES_FROM;
+        is_known.then(|| Duration::from_millis(now_ms.saturating_sub(self.current_ms)))
+    }
+
+    /// Returns whether this is a standby whose lag exceeds [`STANDBY_LAG_MAX`].
+    pub fn is_stale_standby(&self, now_ms: u64) -> bool {
+        self.standby_lag(now_ms) > Some(STANDBY_LAG_MAX)
     }
 
     /// Returns the records of the latest restores that have reopened the cluster, oldest first.
@@ -64,6 +87,14 @@ impl Restore {
     /// See [`Membership::is_cleared`].
     pub fn is_cleared(&self) -> bool {
         matches!(self.phase(), Phase::Clearing | Phase::Loading)
+    }
+}
+
+impl Staging {
+    /// Returns a lower bound for the number of swaps that a committed restore still needs. It is 0 only at the end.
+    pub fn swaps_left(&self) -> u64 {
+        let is_clearing = self.refill.as_ref().is_some_and(|refill| refill.is_clearing);
+        self.chunks - self.swapped + u64::from(is_clearing)
     }
 }
 

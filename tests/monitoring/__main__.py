@@ -11,6 +11,7 @@ from availability.delays import Disks
 from availability.network import WORK, set_up_router
 from lib.common import REPOSITORY, Failure, check, log, running
 
+from .protections import OTHER_TARGETS, protections, unattended
 from .scenarios import SCENARIOS, WITHOUT_FAULT
 from .stage import PROMETHEUS, Stage
 
@@ -19,16 +20,18 @@ RULES = (REPOSITORY / "deploy/prometheus/dipper.rules.yml").read_text()
 
 def main(dipper: str, prometheus: str, *selected: str) -> int:
     check(os.getpid() == 1, "the scenarios change mounts and routes, so they must run in a sandbox")
-    known = {scenario.__name__: scenario for scenario in SCENARIOS}
+    is_real_time = selected == (unattended.__name__,)
+    sizes = {unattended: 3} if is_real_time else {**SCENARIOS, protections: 3}
+    known = {scenario.__name__: scenario for scenario in sizes}
     check(set(selected) <= set(known), f"the scenarios are {', '.join(known)}")
     set_up_router()
     disks, stages = Disks(), {}
     for number, name in enumerate(selected or known):
-        machines = [Machine(3 * number + i, "abc"[i]) for i in range(SCENARIOS[known[name]])]
+        machines = [Machine(3 * number + i, "abc"[i]) for i in range(sizes[known[name]])]
         stages[name] = Stage(f"etcd-{name}", Path(dipper), machines, disks)
 
     problems = []
-    with running(WORK / "prometheus.log", prometheus, *configure(list(stages.values()))):
+    with running(WORK / "prometheus.log", prometheus, *configure(list(stages.values()), is_real_time)):
         for name, stage in stages.items():
             log(name)
             try:
@@ -49,16 +52,18 @@ def main(dipper: str, prometheus: str, *selected: str) -> int:
     return 1 if problems else 0
 
 
-def configure(stages: list[Stage]) -> list[str]:
+def configure(stages: list[Stage], is_real_time: bool) -> list[str]:
     """Writes a configuration with one job per cluster, and returns Prometheus's flags."""
     jobs = []
     for stage in stages:
         targets = [f"{machine.address}:{CLIENT_PORT}" for machine in stage.members]
         jobs.append({"job_name": stage.job, "static_configs": [{"targets": targets}]})
-    intervals = {"scrape_interval": "1s", "evaluation_interval": "1s"}
+    jobs += [{"job_name": job, "static_configs": [{"targets": [target]}]} for job, target in OTHER_TARGETS.items()]
+    interval = "15s" if is_real_time else "1s"
+    intervals = {"scrape_interval": interval, "evaluation_interval": interval}
     file = WORK / "prometheus.yml"
     file.write_text(json.dumps({"global": intervals, "rule_files": ["rules.yml"], "scrape_configs": jobs}))
-    (WORK / "rules.yml").write_text(re.sub(r"(for: |\[)(\d+)([mh])\b", shorten, RULES))
+    (WORK / "rules.yml").write_text(RULES if is_real_time else re.sub(r"(for: |\[)(\d+)([mh])\b", shorten, RULES))
     return [f"--config.file={file}", f"--storage.tsdb.path={WORK}/series", f"--web.listen-address={PROMETHEUS}"]
 
 

@@ -17,7 +17,7 @@ from lib.common import check, run, running, wait_until
 from .stage import Stage, repeating
 
 # The alerts for which no fault can be staged, each with the reason.
-WITHOUT_FAULT: dict[str, str] = {}
+WITHOUT_FAULT = {"dipperClusterVersionHeld": "it needs a cluster that the last release has founded"}
 MIB = 1 << 20
 
 

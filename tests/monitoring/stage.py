@@ -28,6 +28,8 @@ class Stage(Cluster):
     def __init__(self, job: str, dipper: Path, machines: list[Machine], disks: Disks) -> None:
         super().__init__("dipper", dipper, dipper.with_name("dipperctl"), machines, WORK)
         self.job, self.disks, self.files = job, disks, WORK / job
+        # The pattern of the jobs whose alerts count.
+        self.jobs = job
         self.fired: set[str] = set()
         self.files.mkdir()
         self.add_flags("--preallocate=false", "--drain-delay=0s")
@@ -97,12 +99,12 @@ class Stage(Cluster):
 
     def await_inactive(self, pattern: str) -> None:
         """Waits until the matching alerts are neither pending nor firing."""
-        alerts = f'ALERTS{{job="{self.job}", alertname=~"{pattern}"}}'
+        alerts = f'ALERTS{{job=~"{self.jobs}", alertname=~"{pattern}"}}'
         wait_for("silence", lambda: require(not (active := query(alerts)), str(active)), WAIT_SECONDS_MAX)
 
     def fired_since(self, start: float) -> set[str]:
         now = time.time()
-        samples = f'ALERTS{{job="{self.job}", alertstate="firing"}}[{int((now - start) * 1000) + 1}ms] @ {now}'
+        samples = f'ALERTS{{job=~"{self.jobs}", alertstate="firing"}}[{int((now - start) * 1000) + 1}ms] @ {now}'
         return {labels["alertname"] for labels in query(samples)}
 
 

@@ -3,6 +3,7 @@
 // Tests may panic on unexpected results.
 #![allow(clippy::unwrap_used)]
 
+mod alerts;
 mod docs;
 mod licences;
 mod reference;

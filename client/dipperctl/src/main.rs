@@ -237,7 +237,12 @@ fn warn_about_unknown_variables() {
         return;
     }
     let command = Arguments::command();
-    let known: Vec<_> = command.get_arguments().filter_map(clap::Arg::get_env).collect();
+    let of_commands = command.get_subcommands().flat_map(clap::Command::get_arguments);
+    let known: Vec<_> = command
+        .get_arguments()
+        .chain(of_commands)
+        .filter_map(clap::Arg::get_env)
+        .collect();
     for name in set.filter(|name| !known.contains(&name.as_os_str())) {
         print_note(&format!(
             "Warning: ignoring {}: it matches no dipperctl flag",

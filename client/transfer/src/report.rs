@@ -1,6 +1,6 @@
 //! Passes notes and progress to the calling program. Like a logger, its reporter is set once for the process.
 
-use std::sync::OnceLock;
+use std::{sync::OnceLock, time::Duration};
 
 use dipper_client::{Client, Error};
 use futures_util::future::LocalBoxFuture;
@@ -20,6 +20,9 @@ pub trait Reporter: Sync {
 
     /// Returns a display of `action`, which takes the amount done and the total. It ends when it is dropped.
     fn meter(&self, action: &'static str, unit: Unit) -> Box<dyn Fn(u64, u64)>;
+
+    /// Records that a standby had all changes of its source this long ago.
+    fn standby_lag(&self, lag: Duration);
 
     /// Shows that requests to `client` fail with `error`, and are retried.
     fn outage<'a>(&self, client: &'a Client, error: &'a Error) -> LocalBoxFuture<'a, ()>;
@@ -52,6 +55,10 @@ pub(crate) fn result(text: &str) {
 
 pub(crate) fn meter(action: &'static str, unit: Unit) -> Box<dyn Fn(u64, u64)> {
     reporter().meter(action, unit)
+}
+
+pub(crate) fn standby_lag(lag: Duration) {
+    reporter().standby_lag(lag);
 }
 
 pub(crate) async fn outage(client: &Client, error: &Error) {

@@ -6,6 +6,7 @@
 use crate::{
     engine::{Engine, Family, Rows, corrupt},
     format::layout,
+    read::view::View,
     store::writer::Writer,
 };
 use bytes::Bytes;
@@ -19,6 +20,12 @@ use proto::{
 pub(super) fn begin_term<E: Engine>(writer: &mut Writer<'_, E>, start: TermStart) {
     let mut lineage = writer.registry.lineage_at(writer.state.applied);
     lineage.begin_term(start);
+    let revisions = &mut lineage.start_revisions;
+    if writer.registry.lineage.last_term().term == writer.state.applied.term {
+        revisions.clone_from(&writer.registry.lineage.start_revisions);
+    }
+    revisions.push(writer.state.revision);
+    revisions.drain(..revisions.len().saturating_sub(lineage.terms.len().min(EXCERPT_TERMS)));
     while lineage.terms.len() > EXCERPT_TERMS {
         let oldest = lineage.terms.remove(0);
         let row = Lineage {
@@ -33,6 +40,15 @@ pub(super) fn begin_term<E: Engine>(writer: &mut Writer<'_, E>, start: TermStart
         Some(lineage.encode_to_vec().into()),
     );
     writer.registry.lineage = lineage;
+}
+
+impl<E: Engine> View<E> {
+    /// Returns the latest terms of the applied entries, with the revisions at which they began.
+    pub fn latest_terms(&self) -> Option<Lineage> {
+        let row = self.snapshot.get(Family::Meta, layout::LINEAGE)?;
+        let lineage = Lineage::decode(row).unwrap_or_else(|error| corrupt(format_args!("row of the terms: {error}")));
+        (lineage.last_term().term == self.applied().term).then_some(lineage)
+    }
 }
 
 /// Extends the lineage of the `latest` terms with the earlier ones, as far back as they have no gap.
@@ -81,6 +97,13 @@ mod tests {
         assert_eq!(store.state.other_hash, store_with_terms(0).state.other_hash);
         let reopened = Store::open(store.engine().clone(), StoreOptions::default());
         assert_eq!(terms(&reopened), (0..=200).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn latest_terms_have_their_revisions() {
+        let lineage = store_with_terms(200).view().latest_terms().unwrap();
+        assert_eq!(lineage.last_term().term, 200);
+        assert_eq!(lineage.start_revisions, [1; EXCERPT_TERMS]);
     }
 
     #[test]

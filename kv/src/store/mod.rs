@@ -144,7 +144,7 @@ impl<E: Engine> Store<E> {
         if let Some(held) = HeldHistory::open(hold, self.options.step, &rows, self.state.compact_revision, &mut batch) {
             self.engine.write(&batch);
             self.set_held(held);
-            if self.membership().is_cleared() {
+            if self.membership().is_replacing_records() {
                 // The stored floor may be from before the clear.
                 self.advance_hold();
             }
@@ -289,7 +289,7 @@ impl<E: Engine> Store<E> {
     fn advance_hold(&mut self) -> bool {
         let Some(held) = &mut self.held else { return false };
         let (before, mut batch) = (held.floor(), Batch::default());
-        if self.registry.membership.is_cleared() {
+        if self.registry.membership.is_replacing_records() {
             // The restore deletes the values that the held events refer to.
             held.release_through(self.state.compact_revision);
         }
@@ -391,7 +391,7 @@ impl<E: Engine> Store<E> {
                 break;
             }
         }
-        if self.membership().is_cleared() {
+        if self.membership().is_replacing_records() {
             // The sweep must be complete before a load. Out-of-line values are stored by revision, so a late sweep of
             // an old one could delete a restored one.
             while self.sweep() {}

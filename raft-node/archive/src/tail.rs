@@ -4,12 +4,14 @@
 use proto::node::{ArchivedEntry, Place};
 
 use crate::{
-    Error, Timeline,
+    Error, Timeline, change_object,
     timeline::{if_intact, partition_point},
 };
 
 /// Number of empty polls after which the objects are listed, to detect a gap in the numbers.
 const LIST_EVERY_POLLS: u32 = 100;
+/// Number of empty polls after which the number after the next is tried, with which a new span starts.
+const SKIP_EVERY_POLLS: u32 = 4;
 
 /// A reader that returns new entries as they are archived.
 #[derive(Debug)]
@@ -21,6 +23,8 @@ pub struct Tail {
     /// The number of the last object that was read.
     last_read: Option<u64>,
     empty_polls: u32,
+    /// The revision at the end of that object, and the last Unix time in milliseconds at which the cluster had it.
+    end: Option<(i64, u64)>,
 }
 
 impl Tail {
@@ -32,7 +36,14 @@ impl Tail {
             number: None,
             last_read: None,
             empty_polls: 0,
+            end: None,
         }
+    }
+
+    /// Returns the last Unix time in milliseconds at which the cluster had no change beyond the returned entries.
+    pub fn current_ms(&self) -> Option<u64> {
+        let (_, time_ms) = self.end.filter(|(revision, _)| *revision == self.position.revision)?;
+        Some(time_ms)
     }
 
     /// Returns the next entries, or none if there are none yet. May be retried after [`Error::Storage`].
@@ -45,6 +56,7 @@ impl Tail {
                 other => other,
             })?;
             let starts_later = object.from().index > self.position.index;
+            let state = object.state();
             let mut entries = self.timeline.entries(object)?;
             entries.retain(|entry| entry.place.is_some_and(|position| position.index > self.position.index));
             let first = entries.first().and_then(|entry| entry.journal.as_ref());
@@ -57,6 +69,7 @@ impl Tail {
                 )));
             }
             (self.number, self.last_read, self.empty_polls) = (Some(number + 1), Some(number), 0);
+            self.end = state.to.map(|to| (to.revision, change_object::newest_ms(&state)));
             if let Some(position) = entries.last().and_then(|entry| entry.place) {
                 self.position = position;
                 return Ok(entries);
@@ -74,6 +87,10 @@ impl Tail {
             return Ok(Some(number));
         }
         self.empty_polls = (self.empty_polls + 1) % LIST_EVERY_POLLS;
+        if self.empty_polls % SKIP_EVERY_POLLS == 1 && self.timeline.exists(number + 1).await? {
+            // Both objects may have been written just now.
+            return Ok(Some(number + u64::from(!self.timeline.exists(number).await?)));
+        }
         if self.empty_polls > 0 {
             return Ok(None);
         }

@@ -207,6 +207,13 @@ impl Global {
         self.user.is_some() || !self.cacert.is_empty() || !self.cert.is_empty()
     }
 
+    /// Returns the files of the CA, the certificate and the key that are given.
+    pub fn tls_files(&self) -> impl Iterator<Item = &String> {
+        [&self.cacert, &self.cert, &self.key]
+            .into_iter()
+            .filter(|file| !file.is_empty())
+    }
+
     /// Returns whether a flag or one of `--endpoints` calls for TLS.
     pub fn uses_tls(&self) -> bool {
         !matches!(self.tls(&self.endpoints), Ok(None))

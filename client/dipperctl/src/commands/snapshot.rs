@@ -129,7 +129,7 @@ impl Save {
     }
 }
 
-/// Returns the server's version. Without a quorum or after a move, it keeps the snapshot beside `path` and fails.
+/// Returns the server's version. If the state may not be current, it keeps the snapshot beside `path` and fails.
 pub async fn save(global: &Global, path: &Path, recipients: Option<&Recipients>) -> Result<String, Failure> {
     let failed = |error: io::Error| Failure::of_file(path, &error);
     let interrupted = |error: Error| Failure::new(Exit::Interrupted, Failure::from(error).message);
@@ -146,6 +146,7 @@ pub async fn save(global: &Global, path: &Path, recipients: Option<&Recipients>)
         client = client.with_deadline(time_left());
     }
     let was_moved = no_quorum.is_none() && obstacles::has_move_alarm(&client).await.map_err(interrupted)?;
+    let is_stale = no_quorum.is_none() && obstacles::is_stale_standby(&client).await;
     let snapshot = match no_quorum {
         // Behind a load balancer, the request may reach another member than the one that confirmed the quorum.
         None => client.snapshot_with_leader().await,
@@ -173,13 +174,22 @@ pub async fn save(global: &Global, path: &Path, recipients: Option<&Recipients>)
         file.write_all(&encryptor.finish()).map_err(failed)?;
     }
     // A move may also have closed the cluster between the first check and the snapshot.
-    if no_quorum.is_none() && !was_moved && !obstacles::is_moved(&client).await {
+    let is_moved = was_moved || (no_quorum.is_none() && obstacles::is_moved(&client).await);
+    if no_quorum.is_none() && !is_moved && !is_stale {
         file.keep().map_err(failed)?;
         return Ok(snapshot.version().to_owned());
     }
     // A backup script sees only the exit code, and `path` may hold its last good backup.
     let stale = path.with_added_extension("stale");
     file.keep_as(&stale).map_err(failed)?;
+    if is_stale && !is_moved {
+        let text = format!(
+            "this standby has not been current for over a minute, so the snapshot may lack writes of its source. It was \
+             saved as {}. Run `dipperctl doctor`",
+            stale.display()
+        );
+        return Err(Failure::new(Exit::Error, text));
+    }
     let Some(why) = no_quorum else {
         let text = format!(
             "the snapshot lacks the writes since a move, and `snapshot restore` keeps its alarm. It was saved as {}.\n{}",

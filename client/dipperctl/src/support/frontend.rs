@@ -22,7 +22,7 @@ use super::{
     confirmation::confirm,
     interrupts::{Interrupts, survive_hangups},
     member_clients::member_clients,
-    obstacles,
+    obstacles, standby_health,
 };
 use crate::{
     args::global::Global,
@@ -177,6 +177,10 @@ impl Reporter for Printer {
             bar.set_length(total);
             bar.set_position(done);
         })
+    }
+
+    fn standby_lag(&self, lag: Duration) {
+        standby_health::record(lag);
     }
 
     fn outage<'a>(&self, client: &'a Client, error: &'a Error) -> LocalBoxFuture<'a, ()> {

@@ -15,3 +15,4 @@ pub mod obstacles;
 pub mod past;
 pub mod revisions;
 pub mod scratch;
+pub mod standby_health;

@@ -101,6 +101,11 @@ pub async fn is_moved(client: &Client) -> bool {
     has_move_alarm(&client.with_deadline(TIMEOUT_MIN)).await == Ok(true)
 }
 
+/// Returns whether the cluster is a standby that has stopped following.
+pub async fn is_stale_standby(client: &Client) -> bool {
+    state(client).await.is_some_and(|state| state.is_stale_standby)
+}
+
 /// Returns whether a move has closed the cluster.
 pub async fn has_move_alarm(client: &Client) -> Result<bool, Error> {
     Ok(alarms(client).await?.iter().any(AlarmMember::is_of_move))

@@ -228,7 +228,7 @@ async fn backup_replaces_an_unfinished_fill_whose_source_is_lost() {
 }
 
 #[tokio::test]
-async fn standby_behind_the_compaction_is_refilled_only_on_request() {
+async fn refill_on_request_replaces_keys_leases_and_users() {
     let source = source_of(Kind::Dipper).await;
     let standby = source.standby(&[], &[]);
     let before = State::of(&standby.url);
@@ -239,10 +239,7 @@ async fn standby_behind_the_compaction_is_refilled_only_on_request() {
     add_lease_and_user(&source.url, "new");
     source.client.put("pods/large", vec![8; 30_000]).await.unwrap();
     source.client.compact(source.revision().await).await.unwrap();
-    assert_contains(
-        &refusal(&["follow", "--endpoints", &source.url, &standby.url]),
-        "add --refill",
-    );
+    assert_contains(&source.refused_move_to(&standby), "add --refill");
     let older = Single::start(Kind::Dipper);
     let from_older = ["follow", "--refill", "--endpoints", &older.url, &standby.url];
     assert_contains(&refusal(&from_older), "Check the endpoints");

@@ -45,6 +45,7 @@ mod restore_plan;
 mod restore_seeds;
 mod restore_status;
 mod spellings;
+mod standby_service;
 mod standby_users;
 mod top;
 mod tutorial;

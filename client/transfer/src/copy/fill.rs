@@ -4,7 +4,8 @@
 //!   check --> download, import --> close --> clear --> load --> open --> replay the spool
 //!             |--------------- the source's changes are spooled ------------------------|
 //! ```
-//! Nothing resumes halfway. A repeated command replaces an unfinished fill with a new one.
+//! Nothing resumes halfway. A repeated command replaces an unfinished fill with a new one. A standby that has keys gets a
+//! `refill` in place of the steps from `close` to `open`, if it can take one.
 
 use std::{convert::Infallible, rc::Rc, sync::Arc};
 
@@ -15,15 +16,20 @@ use dipper_client::{
 use display::bytes;
 use host::resources::disks::free_bytes;
 use kv::backup::Loads;
-use proto::Prefixes;
+use proto::{
+    Prefixes, STAGED_RESTORES_FROM,
+    node::{Custody, SourceMark},
+};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use super::{
     download::{download, scratch_failure},
     feed::Feed,
+    heartbeat::{self, Heartbeats},
     history::extend_history,
     leases,
-    link::{Link, POLL_INTERVAL},
+    link::{Link, POLL_INTERVAL, compacted},
+    refill::Refill,
     rounds::Rounds,
     spool::Spool,
     target::Target,
@@ -35,6 +41,7 @@ use crate::{
     },
     failure::{Cause, Failure},
     frontend::{Backup, Operator, Site},
+    plan::continuity,
     report::{self, Progress},
     requests::{endpoints, linearizable_header, move_status, revision_of, status},
     restore::{Restoring, is_cleared, plan::close_after, running_leases},
@@ -48,6 +55,8 @@ pub struct Fill<'a, S> {
     prefixes: &'a Prefixes,
     skipped: &'a Skipped,
     status: RestoreStatusResponse,
+    /// Whether no operator has asked for it, so that it must lose no write and keep the standby ready to open.
+    is_automatic: bool,
 }
 
 impl<'a, S: Site> Fill<'a, S> {
@@ -59,7 +68,32 @@ impl<'a, S: Site> Fill<'a, S> {
             destination,
             prefixes,
             skipped,
+            is_automatic: false,
         })
+    }
+
+    /// Makes this a refill that no operator has asked for.
+    #[must_use]
+    pub fn automatic(self) -> Self {
+        Self {
+            is_automatic: true,
+            ..self
+        }
+    }
+
+    /// Returns the standby's revision, and its source's latest known position.
+    pub fn position(&self) -> (i64, Option<SourceMark>) {
+        (self.status.header.unwrap_or_default().revision, self.status.source_mark)
+    }
+
+    /// Returns the position of `source`. An automatic refill fails unless that has all writes of the standby.
+    pub async fn check_continuity(&self, source: &Client) -> Result<SourceMark, Failure> {
+        let status = retry(source, heartbeat::position).await?;
+        let (revision, mark) = self.position();
+        match continuity::check_refill(mark, revision, &status) {
+            Err(doubt) if self.is_automatic => Err(compacted(revision).advise(heartbeat::advice(doubt))),
+            _ => Ok(continuity::mark_of(&status)),
+        }
     }
 
     /// Returns the ID of the restore or fill that this one replaces, or 0. The cluster refuses it after any other.
@@ -96,8 +130,10 @@ impl<'a, S: Site> Fill<'a, S> {
                 let text = "a member of the source sent a stale snapshot. Run this command again";
                 return Err(Failure::refused(text));
             }
-            self.load(state, standby, endpoints(source)).await?;
-            self.replay(source, Rc::clone(&spool)).await
+            let mark = self.check_continuity(source).await?;
+            self.load(state, standby, endpoints(source), mark).await?;
+            let heartbeats = Heartbeats::new(source, &self.destination).await?;
+            heartbeats.during(self.replay(source, Rc::clone(&spool))).await
         };
         tokio::select! {
             filled = Box::pin(fill) => filled,
@@ -146,8 +182,8 @@ impl<'a, S: Site> Fill<'a, S> {
         fits.map_err(|failure| failure.advise("If the source is an etcd, compacting it reduces its size"))
     }
 
-    /// Replaces the destination's state with `state`, which came from `source`.
-    pub async fn load(&self, state: Backup, standby: Standby, source: String) -> Result<(), Failure> {
+    /// Replaces the destination's state with `state`, which came from `source` at or before `mark`.
+    pub async fn load(&self, state: Backup, standby: Standby, source: String, mark: SourceMark) -> Result<(), Failure> {
         let view = &state.view;
         if let Some(moved) = view.moved().overlapping(self.prefixes) {
             let text = format!(
@@ -168,7 +204,10 @@ impl<'a, S: Site> Fill<'a, S> {
             0
         };
         let demand = Demand::replacing(&self.status, live_bytes, leases as u64);
-        has_capacity(self.site, demand, self.skipped).await?;
+        let is_staged = self.can_stage(demand).await?;
+        if !is_staged {
+            has_capacity(self.site, demand, self.skipped).await?;
+        }
         let revision = view.revision();
         report::note(&format!(
             "Loading {keys} keys ({}) at revision {revision} into the destination",
@@ -182,6 +221,18 @@ impl<'a, S: Site> Fill<'a, S> {
             }),
             ..close_after(&self.status)
         };
+        if is_staged {
+            let running = running_leases(&self.destination).await?;
+            let refill = Refill {
+                loads: Loads::of_standby(Arc::clone(view), &running, self.prefixes),
+                keys,
+                place: state.place,
+                revision,
+                close,
+                mark: Some(mark),
+            };
+            return refill.run(&self.destination, &self.status).await;
+        }
         let filling = Restoring::new(&self.destination);
         let closed = filling.close(close).await?;
         let replace = async {
@@ -194,6 +245,27 @@ impl<'a, S: Site> Fill<'a, S> {
         };
         let advice = "The destination may serve no requests until this command is repeated";
         replace.await.map_err(|failure| failure.advise(advice))
+    }
+
+    /// Returns whether the destination can keep its keys until the new ones, with `demand`, have arrived. An automatic refill
+    /// fails otherwise.
+    async fn can_stage(&self, demand: Demand) -> Result<bool, Failure> {
+        if self.status.custody() != Custody::Standby || self.status.cluster_version < STAGED_RESTORES_FROM {
+            return Ok(false);
+        }
+        let staged = Demand {
+            disk_bytes: demand.disk_bytes + demand.live_bytes,
+            ..demand
+        };
+        match has_capacity(self.site, staged, self.skipped).await {
+            Err(failure) if self.is_automatic => Err(failure.context("cannot refill the standby beside its keys: ")),
+            Err(_) => {
+                has_capacity(self.site, demand, self.skipped).await?;
+                report::note("Warning: the standby has no room for both states, so its keys are deleted first");
+                Ok(false)
+            }
+            Ok(()) => Ok(true),
+        }
     }
 
     /// Replays the spool until the destination has about caught up, or stops gaining on the source.

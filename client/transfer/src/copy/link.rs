@@ -66,7 +66,7 @@ impl Link {
             KeyComparison::new(prefixes)
         };
         if !keys.compare_page(&link.source, &link.target).await? {
-            return Err(compacted(link.target.revision()));
+            return Err(diverged_by_compaction(link.target.revision()));
         }
         if !prefixes.is_empty() {
             extend_history(&link.source, &link.target.client, prefixes).await?;
@@ -247,14 +247,19 @@ impl Link {
 /// Returns the failure for an `error` in reading the source's changes after the destination's `revision`.
 fn unless_compacted(error: Error, revision: i64) -> Failure {
     if error.row() == Some(&ServerError::Compacted) {
-        compacted(revision)
+        diverged_by_compaction(revision)
     } else {
         error.into()
     }
 }
 
-fn compacted(revision: i64) -> Failure {
-    Failure::diverged(&format!(
+fn diverged_by_compaction(revision: i64) -> Failure {
+    Failure::diverged(&compacted(revision).to_string())
+}
+
+/// Returns the failure, without advice, for a source that no longer has the changes after the destination's `revision`.
+pub fn compacted(revision: i64) -> Failure {
+    Failure::refused(format!(
         "the source has compacted its history, or raised its revision, past the destination's revision {revision}"
     ))
 }

@@ -2,19 +2,24 @@
 
 use std::{convert::Infallible, time::Duration};
 
-use dipper_client::Client;
+use dipper_client::{Client, ServerError};
 use proto::Prefixes;
 
 use super::{
     compare::KeyComparison,
+    fill::Fill,
+    heartbeat::Heartbeats,
     link::Link,
     rounds::Rounds,
     users::{self, Baseline},
 };
 use crate::{
-    checks::alarms,
+    checks::{Skipped, alarms},
     failure::Failure,
+    frontend::{Operator, Site},
     report::{self, Progress},
+    requests::status,
+    retry::retry,
 };
 
 /// A link whose destination had the source's keys and users.
@@ -23,8 +28,46 @@ pub struct Standby {
     users: Baseline,
 }
 
+/// Keeps the destination up to date until an error occurs. Refills a standby whose source has compacted the changes
+/// that it lacks.
+pub async fn follow(
+    source: &Client,
+    (site, destination): (&impl Site, &Client),
+    prefixes: &Prefixes,
+    skipped: &Skipped,
+    operator: &impl Operator,
+) -> Failure {
+    let refill = async |failure: Failure| {
+        let Some(revision) = compacted_revision(source, destination).await else {
+            return Err(failure);
+        };
+        let fill = Fill::new(site, prefixes, skipped).await?.automatic();
+        fill.check_continuity(source).await?;
+        report::note(&format!(
+            "The source has compacted or restored revision {revision}. Refilling the standby"
+        ));
+        fill.check(source).await?;
+        fill.copy_cluster(source, operator).await
+    };
+    loop {
+        let Err(failure) = Box::pin(replicate(source, destination, prefixes)).await;
+        if let Err(failure) = Box::pin(refill(failure)).await {
+            return failure;
+        }
+    }
+}
+
+/// Returns the revision of `destination`, if that is a standby and `source` has compacted it.
+async fn compacted_revision(source: &Client, destination: &Client) -> Option<i64> {
+    let standby = status(destination).await.ok().filter(|status| status.follows)?;
+    let revision = standby.header?.revision;
+    let read = async |source: &Client| source.get("\0").revision(revision).count_only().await;
+    (retry(source, read).await.err()?.row() == Some(&ServerError::Compacted)).then_some(revision)
+}
+
 /// Copies the source's keys, leases, compactions and users until an error occurs.
-pub async fn follow(source: &Client, destination: &Client, prefixes: &Prefixes) -> Result<Infallible, Failure> {
+async fn replicate(source: &Client, destination: &Client, prefixes: &Prefixes) -> Result<Infallible, Failure> {
+    let heartbeats = Heartbeats::new(source, destination).await?;
     // Opening the link checks the source, whose users must not be copied before that.
     let mut link = Link::open(source.clone(), destination.clone(), prefixes).await?;
     let replicate = async {
@@ -37,7 +80,7 @@ pub async fn follow(source: &Client, destination: &Client, prefixes: &Prefixes) 
         }
     };
     tokio::select! {
-        failed = Box::pin(replicate) => failed,
+        failed = Box::pin(heartbeats.during(replicate)) => failed,
         never = Box::pin(users::follow(source, destination)) => Ok(never),
     }
 }
@@ -45,6 +88,16 @@ pub async fn follow(source: &Client, destination: &Client, prefixes: &Prefixes) 
 impl Standby {
     /// Does all the work that is possible while the source accepts writes. `check` runs after the comparison of all keys.
     pub async fn prepare(
+        link: Link,
+        pause_max: Duration,
+        check: impl Future<Output = Result<(), Failure>>,
+    ) -> Result<Self, Failure> {
+        let (source, destination) = (link.source.clone(), link.target.client.clone());
+        let heartbeats = Heartbeats::new(&source, &destination).await?;
+        heartbeats.during(Box::pin(Self::compare(link, pause_max, check))).await
+    }
+
+    async fn compare(
         mut link: Link,
         pause_max: Duration,
         check: impl Future<Output = Result<(), Failure>>,

@@ -18,8 +18,10 @@
 //! | `resume` | how to continue the move of an earlier command |
 //! | `abandon` | whether the source may serve the keys again |
 //! | `release` | whether an old copy may be deleted, or a standby opened without its source |
+//! | `continuity` | whether a standby that cannot continue may be refilled without an operator |
 
 mod abandon;
+pub mod continuity;
 mod observed;
 mod refusal;
 mod release;

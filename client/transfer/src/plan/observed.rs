@@ -101,6 +101,11 @@ impl Cluster {
         self.version.is_some_and(|version| version < RESTORE_STEPS_FROM)
     }
 
+    /// Returns whether its members are finishing a refill, which needs no command.
+    pub fn is_finishing_refill(&self) -> bool {
+        self.custody == Custody::Filling && self.restore.as_ref().is_some_and(|fill| !fill.is_cleared())
+    }
+
     /// Returns the ID of the latest restore or fill, or 0.
     pub fn fill_id(&self) -> u64 {
         self.restore.as_ref().map_or(0, |restore| restore.id)

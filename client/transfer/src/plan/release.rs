@@ -47,6 +47,7 @@ pub(super) fn end(command: &Command, source: &Probe, destination: &Probe) -> Res
     let destination = destination.up(Side::Destination)?;
     match destination.custody {
         Custody::Standby => {}
+        _ if destination.is_finishing_refill() => return Ok(Decision::wait(Side::Destination)),
         Custody::Filling | Custody::ClosedForFill => return Err(Refusal::FillUnfinished),
         Custody::Moved => return Err(Refusal::DestinationClosed),
         Custody::Open => return Err(Refusal::NotFollowing),

@@ -22,9 +22,11 @@ use super::{
 };
 
 pub(super) fn decide(command: &Command, stage: &Stage, source: &Probe, probe: &Probe) -> Result<Decision, Refusal> {
-    // A wrong source is reported immediately, but an outage does not end a long copy.
+    // A wrong source is reported immediately, but an outage ends neither a long copy nor the restart of a standby's service.
+    let is_restart =
+        command.intent == Intent::Follow && matches!(probe, Probe::Up(standby) if standby.custody.is_standby());
     let source = match stage {
-        Stage::Start => Some(source.up(Side::Source)?),
+        Stage::Start if !is_restart => Some(source.up(Side::Source)?),
         _ => source.awaited(Side::Source)?,
     };
     let Some(source) = source else {
@@ -46,7 +48,8 @@ pub(super) fn decide(command: &Command, stage: &Stage, source: &Probe, probe: &P
     if command.is_dry_run {
         probe.up(Side::Destination)?;
     }
-    let Some(destination) = probe.awaited(Side::Destination)? else {
+    let destination = probe.awaited(Side::Destination)?;
+    let Some(destination) = destination.filter(|destination| !destination.is_finishing_refill()) else {
         return Ok(Decision::wait(Side::Destination));
     };
     check_source(command, source, destination)?;

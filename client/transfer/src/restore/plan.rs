@@ -29,7 +29,7 @@ use crate::copy::rounds::Rounds;
 /// The time after the last heartbeat at which a closed cluster reopens. It outlasts a request that waits for a dead leader.
 pub const REOPENS_AFTER: Duration = Duration::from_secs(15);
 /// The time after the last heartbeat at which the cluster drops the staged chunks.
-const DROPPED_AFTER: Duration = Duration::from_mins(1);
+pub const DROPPED_AFTER: Duration = Duration::from_mins(1);
 /// Maximum number of users or roles in one step.
 const USERS_PER_STEP: usize = 256;
 
@@ -245,6 +245,7 @@ impl<E: Engine> Planner<E> {
             prepare: RestorePrepare {
                 previous_id: status.staging.as_ref().map_or(0, |staging| staging.id),
                 timeout_ms: DROPPED_AFTER.as_millis() as u64,
+                refill_revision: 0,
             },
             close: RestoreClose {
                 is_staged: true,

@@ -85,8 +85,14 @@ pub async fn run(job: &Job<'_, impl Site, impl Operator>) -> Result<Report, Stop
     };
     let report = Box::pin(runner.run()).await?;
     if report.outcome == Outcome::Following {
-        let Err(failure) = Box::pin(standby::follow(&source, &destination, prefixes)).await;
-        return Err(failure.into());
+        let follow = standby::follow(
+            &source,
+            (job.destination, &destination),
+            prefixes,
+            &job.skipped,
+            job.operator,
+        );
+        return Err(Box::pin(follow).await.into());
     }
     Ok(report)
 }

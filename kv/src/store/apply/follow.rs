@@ -80,6 +80,9 @@ pub(crate) fn apply<E: Engine>(
     if let Some(copy) = &request.users {
         users::copy(writer, copy)?;
     }
+    if let Some(heartbeat) = &request.heartbeat {
+        members::record_heartbeat(writer, heartbeat);
+    }
     if request.abandons_moves {
         members::abandon_moves(writer);
     }

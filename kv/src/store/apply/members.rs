@@ -12,10 +12,10 @@ use crate::{
 use bytes::Bytes;
 use prost::Message;
 use proto::{
-    Error,
+    Error, STAGED_RESTORES_FROM,
     node::{
-        AddMember, ChangeZones, LabelMember, Member, Membership, PublishMember, Reconfigure, Restore, UpdateMember,
-        change_zones, reconfigure::Change,
+        AddMember, ChangeZones, Heartbeat, LabelMember, Member, Membership, PublishMember, Reconfigure, Restore,
+        UpdateMember, change_zones, reconfigure::Change,
     },
 };
 use std::sync::Arc;
@@ -34,7 +34,12 @@ pub(crate) fn publish<E: Engine>(writer: &mut Writer<'_, E>, request: &PublishMe
 }
 
 pub(crate) fn raise_version<E: Engine>(writer: &mut Writer<'_, E>, version: u32) {
+    let time_ms = writer.time_ms;
     change(writer, |membership| {
+        // The lag is unknown until the first heartbeat that this version records.
+        if membership.follows && membership.version < STAGED_RESTORES_FROM && version >= STAGED_RESTORES_FROM {
+            membership.current_ms = time_ms;
+        }
         membership.version = membership.version.max(version);
     });
 }
@@ -149,6 +154,26 @@ pub(super) fn begin_following<E: Engine>(writer: &mut Writer<'_, E>, prefixes: &
     change(writer, |membership| {
         membership.follows = true;
         membership.followed_prefixes = prefixes.to_vec();
+        membership.source_mark = None;
+    });
+}
+
+/// Records when a standby was last current, and where its source is.
+pub(super) fn record_heartbeat<E: Engine>(writer: &mut Writer<'_, E>, heartbeat: &Heartbeat) {
+    if writer.registry.membership.version < STAGED_RESTORES_FROM {
+        return;
+    }
+    let time_ms = writer.time_ms;
+    change(writer, |membership| {
+        // A clock that was ahead must not hide a later lag, so this may go back.
+        if let Some(lag_ms) = heartbeat.lag_ms {
+            membership.current_ms = time_ms.saturating_sub(lag_ms);
+        }
+        membership.source_mark = heartbeat.mark.or(membership.source_mark);
+        let fill = membership.restore.as_mut().and_then(|fill| fill.standby.as_mut());
+        if let Some(standby) = fill.filter(|_| !heartbeat.source_endpoints.is_empty()) {
+            standby.source_endpoints.clone_from(&heartbeat.source_endpoints);
+        }
     });
 }
 
@@ -162,6 +187,8 @@ pub(crate) fn end_following<E: Engine>(writer: &mut Writer<'_, E>) {
     change(writer, |membership| {
         membership.follows = false;
         membership.followed_prefixes.clear();
+        membership.current_ms = 0;
+        membership.source_mark = None;
     });
 }
 

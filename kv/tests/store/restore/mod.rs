@@ -2,6 +2,7 @@
 
 mod direct;
 mod leases;
+mod refill;
 mod staged;
 
 use bytes::Bytes;

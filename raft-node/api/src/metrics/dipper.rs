@@ -199,6 +199,10 @@ pub(super) fn conditions(page: &mut Page, snapshot: &MetricsSnapshot) {
     page.gauge("dipper_catching_up", help, u8::from(snapshot.is_catching_up));
     let help = "Whether the cluster follows another, and rejects writes from clients.";
     page.gauge("dipper_standby", help, u8::from(snapshot.is_standby));
+    if let Some(seconds) = snapshot.standby_lag_seconds {
+        let help = "On a standby: time since it last had all changes of its source.";
+        page.gauge("dipper_standby_lag_seconds", help, seconds);
+    }
     let help = "Whether the member has --hold-cluster-version.";
     page.gauge("dipper_cluster_version_held", help, u8::from(snapshot.holds_version));
     let phase = snapshot.restore_phase;

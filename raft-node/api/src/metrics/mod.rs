@@ -86,6 +86,8 @@ pub struct MetricsSnapshot {
     pub restore_phase: Option<proto::node::restore::Phase>,
     /// Unix time in milliseconds at which the latest restore reopened the cluster, or 0.
     pub restored_ms: u64,
+    /// How long ago a standby had all changes of its source.
+    pub standby_lag_seconds: Option<u64>,
     /// The key prefixes that have moved to other clusters.
     pub moves: Vec<proto::node::PrefixMove>,
     pub postponed_leases: u64,

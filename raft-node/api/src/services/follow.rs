@@ -1,5 +1,6 @@
 //! The Following service: applies changes that `dipperctl` forwards from a source cluster to this follower cluster.
 
+use prost::Message as _;
 use proto::{
     Error, LEASE_GRACE_MAX, RAISE_REVISION_FROM, STANDBY_STEPS_FROM, TRANSFERS_FROM,
     follow::{FollowRequest, FollowResponse, RaiseRevisionResponse},
@@ -14,6 +15,9 @@ use crate::{
     rpc::{caller::Caller, response_header::header},
 };
 
+/// Maximum size of a heartbeat, which the members store.
+const HEARTBEAT_BYTES_MAX: usize = 64 << 10;
+
 pub async fn follow<M: Member>(member: &M, request: FollowRequest, caller: &Caller) -> Result<FollowResponse, Error> {
     let mut follow = Follow {
         entries: request.entries,
@@ -22,7 +26,17 @@ pub async fn follow<M: Member>(member: &M, request: FollowRequest, caller: &Call
         abandoned_moves: request.abandoned_moves,
         abandons_moves: request.abandons_moves,
         opening: request.opening.map(Box::new),
+        heartbeat: request.heartbeat.map(Box::new),
     };
+    if follow
+        .heartbeat
+        .as_ref()
+        .is_some_and(|heartbeat| heartbeat.encoded_len() > HEARTBEAT_BYTES_MAX)
+    {
+        return Err(Error::InvalidArgument(
+            "dipper: the source's endpoints have more than 64 KiB",
+        ));
+    }
     if follow.users.is_some() || follow.abandoned_moves.is_some() || follow.abandons_moves {
         require_version(member, caller, STANDBY_STEPS_FROM).await?;
     }

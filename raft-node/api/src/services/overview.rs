@@ -104,6 +104,10 @@ pub(crate) fn state_page<M: Member>(member: &M) -> HttpResponse {
         is_learner: member.is_learner(),
         cluster: cluster.into(),
         has_nospace_alarm: has_alarm(AlarmType::Nospace),
+        is_stale_standby: member
+            .view()
+            .membership()
+            .is_stale_standby(host::unix_ms().cast_unsigned()),
     };
     page(StatusCode::OK, "application/x-protobuf", state.encode_to_vec())
 }

@@ -3,7 +3,7 @@
 use prost::Message as _;
 use proto::{
     Error, RESTORE_STEPS_FROM, STAGED_RESTORES_FROM,
-    node::{ChangedLease, RestoreCommit, RestoreStep, StagedChunk, command::Op, restore_step::Step},
+    node::{ChangedLease, RestoreCommit, RestoreOpen, RestoreStep, StagedChunk, command::Op, restore_step::Step},
     restore::{RestoreStatusRequest, RestoreStatusResponse, RestoreStepResponse},
 };
 
@@ -28,15 +28,12 @@ pub async fn step<M: Member>(
         Some(Step::Stage(stage)) => {
             if let Some(chunk) = &stage.chunk {
                 check_ttls(&chunk.leases)?;
+                chunk.load.iter().try_for_each(|load| check_ttls(&load.leases))?;
                 check_room(member, chunk)?;
             }
         }
-        Some(Step::Open(open)) => {
-            let copied = open.users.as_mut().and_then(|users| users.enable.as_mut());
-            for enable in open.enable_auth.iter_mut().chain(copied) {
-                enable.token_key = new_token_key();
-            }
-        }
+        Some(Step::Open(open)) => choose_token_keys(open),
+        Some(Step::CommitRefill(commit)) => commit.open.iter_mut().for_each(choose_token_keys),
         Some(Step::Commit(RestoreCommit {
             enable_auth: Some(enable),
             ..
@@ -62,6 +59,13 @@ pub async fn step<M: Member>(
             keys,
         }),
         other => panic!("a step of a restore was applied as {other:?}"),
+    }
+}
+
+fn choose_token_keys(open: &mut RestoreOpen) {
+    let copied = open.users.as_mut().and_then(|users| users.enable.as_mut());
+    for enable in open.enable_auth.iter_mut().chain(copied) {
+        enable.token_key = new_token_key();
     }
 }
 
@@ -118,6 +122,8 @@ pub(crate) async fn status<M: Admin>(
         staging: view.membership().staging.clone(),
         restores: view.membership().restores.clone(),
         delete_room_bytes: member.cluster_status().delete_room_bytes,
+        lineage: view.latest_terms(),
+        source_mark: view.membership().source_mark,
         ..RestoreStatusResponse::default()
     };
     if request.copies_users {

@@ -2,7 +2,7 @@
 
 use std::cmp::Ordering;
 
-use proto::LAST_RELEASE;
+use proto::{LAST_RELEASE, STANDBY_LAG_MAX};
 
 use super::{Finding, advice, alarms::is_corrupt, bad, membership::is_automatic, ok, quoted_name, series_values};
 use crate::{Cluster, Command, Endpoint, Fix, Member, MemberReport, NoReport, cluster::Liveness};
@@ -70,14 +70,35 @@ pub fn availability(cluster: &Cluster) -> Vec<Finding> {
 }
 
 pub fn standby(cluster: &Cluster) -> Vec<Finding> {
-    let is_standby = series_values(cluster, "dipper_standby").any(|(_, value)| value > 0.0);
+    if !series_values(cluster, "dipper_standby").any(|(_, value)| value > 0.0) {
+        return Vec::new();
+    }
     let source = match &cluster.source_endpoints[..] {
         [] => String::new(),
         endpoints => format!(" at {}", endpoints.join(",")),
     };
     let text = format!("This cluster is a standby that follows another{source}, so it rejects writes from clients");
-    let step = "It is current only while dipperctl follow runs. To open it for writes, see docs/operate/migrate.md.";
-    Vec::from_iter(is_standby.then(|| advice(CHECK, text).step(step)))
+    let opening = "To open it for writes, see docs/operate/migrate.md.";
+    // A member that lags has missed heartbeats.
+    let lags = series_values(cluster, "dipper_standby_lag_seconds").map(|(_, lag)| lag);
+    vec![match lags.reduce(f64::min) {
+        Some(lag) if lag > STANDBY_LAG_MAX.as_secs_f64() => {
+            let text = format!(
+                "This standby was last current {} ago, and may lack the later writes of its source{source}",
+                display::seconds(lag)
+            );
+            bad("standby", text)
+                .shell_step(
+                    "Check the source, and dipperctl follow on its host:",
+                    "journalctl -u dipper-follow",
+                )
+                .step("If the source is lost, open the standby with dipperctl follow --end (docs/operate/migrate.md).")
+        }
+        Some(_) => advice(CHECK, text).step(opening),
+        None => advice(CHECK, text).step(format!(
+            "Until its cluster version rises, its lag is not checked. {opening}"
+        )),
+    }]
 }
 
 fn outdated(member: &Member) -> Finding {

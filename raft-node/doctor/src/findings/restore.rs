@@ -116,7 +116,10 @@ fn filling(restore: &Restore) -> Finding {
         "This cluster is being filled from {}. Requests fail with \"no leader\" until that has finished",
         restore.source
     );
-    bad(CHECK, text).step("Unless dipperctl follow or move is still running, repeat that command.")
+    bad(CHECK, text).step(match restore.phase() {
+        Phase::Swapping => "Wait. The cluster finishes without the command, while it has a quorum with disk space.",
+        _ => "Unless dipperctl follow or move is still running, repeat that command.",
+    })
 }
 
 fn closed(restore: &Restore) -> Finding {

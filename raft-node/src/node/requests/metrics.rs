@@ -123,6 +123,8 @@ impl MetricsSource {
             is_catching_up: self.lifecycle.link() == Link::CatchingUp,
             holds_version: self.node.peers.held_version().is_some(),
             is_standby: view.membership().follows,
+            standby_lag_seconds: (view.membership().standby_lag(host::unix_ms().cast_unsigned()))
+                .map(|lag| lag.as_secs()),
             restore_phase: view.membership().unfinished_restore().map(proto::node::Restore::phase),
             restored_ms: view
                 .membership()

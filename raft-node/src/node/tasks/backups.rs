@@ -284,6 +284,13 @@ async fn back_up(node: &Node, parts: &Parts, path: PathBuf, recipients: Option<&
     if recipients.is_none() {
         plaintext::check(node).await?;
     }
+    if node
+        .latest()
+        .membership()
+        .is_stale_standby(host::unix_ms().cast_unsigned())
+    {
+        return Err("this standby has not been current for over a minute. Check `dipperctl follow`".to_owned());
+    }
     let published = Arc::clone(&node.published);
     let (directory, state) = (path.parent().map(Path::to_owned), parts.state_root.clone());
     let admit = move |head: Head| {

@@ -42,8 +42,15 @@ async fn finish(node: &Node, staging: &Staging) -> Result<(), Error> {
     // No holder of a lease finds out without a leader, so each leader waits for the whole time.
     let opens_at = Instant::now() + Duration::from_millis(staging.closed_ms);
     let propose = async |step| node.propose_own(Command::from(op(staging.id, step))).await.map(drop);
-    let swaps = stream::iter(staging.swapped..staging.chunks).map(|_| propose(Step::Swap(true)));
-    swaps.buffer_unordered(SWAPS_IN_FLIGHT).try_collect::<()>().await?;
+    let swaps_left = || {
+        let latest = node.latest();
+        let own = latest.membership().staging.as_ref().filter(|own| own.id == staging.id);
+        own.map_or(0, Staging::swaps_left)
+    };
+    while swaps_left() > 0 {
+        let swaps = stream::iter(0..swaps_left()).map(|_| propose(Step::Swap(true)));
+        swaps.buffer_unordered(SWAPS_IN_FLIGHT).try_collect::<()>().await?;
+    }
     sleep_until(opens_at).await;
     propose(Step::Finish(true)).await
 }

@@ -1,26 +1,23 @@
 //! `follow` and `move`: the flags and the output of the commands that the crate `transfer` runs.
 
+mod archived;
 mod outcome;
 mod refusals;
+mod service;
 mod suggestion;
 
-use std::{
-    path::{PathBuf, absolute},
-    time::Duration,
-};
+use std::{path::PathBuf, time::Duration};
 
-use archive::Until;
-use clap::Args;
+use clap::{Arg, Args};
 use host::snapshots::Import;
 use proto::{LEASE_GRACE_MAX, Prefixes};
 use transfer::{
-    archived,
     checks::Skipped,
     plan::{Command, Intent},
     run::{Job, run},
 };
 
-use self::suggestion::Suggestions;
+use self::{archived::Archived, suggestion::Suggestions};
 use crate::{
     args::{
         global::{Destination, Global},
@@ -29,21 +26,39 @@ use crate::{
         skipped::SkipArgs,
     },
     failure::Failure,
-    output::timestamp,
-    support::{archive::Location, frontend::Terminal, past::with_archive, revisions},
+    support::{archive::Location, frontend::Terminal, revisions},
 };
 
+/// The arguments of `follow` that a settings file can set, by their IDs.
+const VARIABLES: [(&str, &str); 12] = [
+    ("destination", "ETCDCTL_DESTINATION"),
+    ("dest-cacert", "ETCDCTL_DEST_CACERT"),
+    ("dest-cert", "ETCDCTL_DEST_CERT"),
+    ("dest-key", "ETCDCTL_DEST_KEY"),
+    ("dest-user", "ETCDCTL_DEST_USER"),
+    ("dest-password", "ETCDCTL_DEST_PASSWORD"),
+    ("from", "ETCDCTL_FROM"),
+    ("cluster", "ETCDCTL_CLUSTER"),
+    ("identity", "ETCDCTL_IDENTITY"),
+    ("prefix", "ETCDCTL_PREFIX"),
+    ("scratch_dir", "ETCDCTL_SCRATCH_DIR"),
+    ("listen_metrics", "ETCDCTL_LISTEN_METRICS"),
+];
+
 #[derive(Debug, Args)]
-#[command(mut_arg("bump_revision", |flag| flag.requires("end")))]
+#[command(mut_arg("bump_revision", |flag| flag.requires("end")), mut_args(with_variable))]
 pub struct Follow {
     #[command(flatten)]
     archive: Location,
     /// Stop following and enable writes on the destination in its current state; use this when the source is lost
-    #[arg(long, conflicts_with_all = ["from", "prefix", "refill"])]
+    #[arg(long, conflicts_with = "refill")]
     end: bool,
     /// With --end: open the standby although its source may be running
     #[arg(long, requires = "end")]
     force: bool,
+    /// Serve /metrics and /health on this address, such as :2383
+    #[arg(long, value_name = "HOST:PORT")]
+    listen_metrics: Option<String>,
     #[command(flatten)]
     shared: SharedArgs,
 }
@@ -89,7 +104,7 @@ pub struct Move {
 /// The flags of both commands.
 #[derive(Debug, Args)]
 struct SharedArgs {
-    /// Replace the keys of a standby that can no longer follow, for example after the source's compaction
+    /// Replace the keys of a standby that can no longer follow, even if it has writes that the source has lost
     #[arg(long)]
     refill: bool,
     /// Directory for temporary copies of the source's data [default: the system's temporary directory]
@@ -113,14 +128,32 @@ impl Follow {
     pub async fn run(self, global: &Global) -> Result<(), Failure> {
         let intent = if self.end { Intent::End } else { Intent::Follow };
         let (mut command, destination, skipped) = self.shared.prepare(intent, global)?;
-        if self.archive.from.is_some() {
-            return follow_archive(&self.archive, &command, &destination, &skipped).await;
+        // With --end, the flags that select what to follow are ignored, because a settings file may give them.
+        if self.end {
+            command.is_forced = self.force;
+            command.prefixes = Prefixes::default();
+            if !global.has_named_endpoints() {
+                command.source_endpoints.clear();
+            }
+            return execute(command, global, &destination, skipped, &Terminal::asking()).await;
         }
-        command.is_forced = self.force;
-        if self.end && !global.has_named_endpoints() {
-            command.source_endpoints.clear();
-        }
-        execute(command, global, &destination, skipped, &Terminal::asking()).await
+        let follow = async |is_first: bool| {
+            let command = Command {
+                refills: command.refills && is_first,
+                ..command.clone()
+            };
+            let Some(from) = &self.archive.from else {
+                return execute(command, global, &destination, skipped.clone(), &Terminal::asking()).await;
+            };
+            let options = (&command.prefixes, command.refills, &skipped);
+            let Err(failure) =
+                transfer::archived::follow(&Archived::new(&self.archive, from)?, &destination, options).await;
+            Err(outcome::explain(
+                failure.into(),
+                &Suggestions::new(&command, &destination),
+            ))
+        };
+        service::run(self.listen_metrics.as_deref(), [global, &destination], follow).await
     }
 }
 
@@ -200,44 +233,11 @@ async fn execute(
     }
 }
 
-/// Fills the destination from the archive at `location` if necessary, and follows that until an error occurs.
-async fn follow_archive(
-    location: &Location,
-    command: &Command,
-    destination: &Global,
-    skipped: &Skipped,
-) -> Result<(), Failure> {
-    let prefixes: &Prefixes = &command.prefixes;
-    let from = location.from.clone().unwrap_or_default();
-    // `follow --end` reads the archive again, perhaps in another directory.
-    let recorded = if from.contains(":/") {
-        from
-    } else {
-        absolute(from)?.to_string_lossy().into_owned()
-    };
-    let revision = async || {
-        let newest = with_archive(location, None, |reader| {
-            reader.warn_if_succeeded()?;
-            reader.resolve(Until::End)
-        });
-        Ok(newest.await?.revision)
-    };
-    let read = async || {
-        let state = with_archive(location, None, |reader| {
-            reader.state_at(&reader.resolve(Until::End)?, Some(&tempfile::env::temp_dir()))
-        });
-        Ok(state.await?.into())
-    };
-    let follow = async {
-        let options = (prefixes, command.refills, skipped);
-        archived::fill(destination, options, recorded, revision, read).await?;
-        archived::follow(location.timeline().await?, destination, prefixes, timestamp::format).await
-    };
-    let Err(failure) = Box::pin(follow).await;
-    Err(outcome::explain(
-        failure.into(),
-        &Suggestions::new(command, destination),
-    ))
+fn with_variable(argument: Arg) -> Arg {
+    match VARIABLES.iter().find(|(id, _)| argument.get_id() == id) {
+        Some((_, name)) => argument.env(name).hide_env_values(true),
+        None => argument,
+    }
 }
 
 fn lease_grace(text: &str) -> Result<Duration, String> {

@@ -11,7 +11,8 @@ use bytes::Bytes;
 use proto::{
     Error,
     node::{
-        ChangeAuth, Restore, RestoreClear, RestoreLoad, RestoreOpen, RestoredKey, change_auth::Change, restore::Phase,
+        ChangeAuth, Heartbeat, Restore, RestoreClear, RestoreLoad, RestoreOpen, RestoredKey, change_auth::Change,
+        restore::Phase,
     },
 };
 
@@ -70,12 +71,18 @@ pub(super) fn clear<E: Engine>(
             None => members::end_following(writer),
         }
     }
+    let (next_key, is_done) = remove_next(writer, &request.from_key);
+    if is_done {
+        restore.set_phase(Phase::Loading);
+    }
+    Ok(next_key)
+}
+
+/// Removes some keys from `from_key` on. Returns the key at which to continue, and whether nothing is left.
+pub(super) fn remove_next<E: Engine>(writer: &mut Writer<'_, E>, from_key: &[u8]) -> (Bytes, bool) {
     let mut left = CLEARED;
     let fits = |(key, row): &Row| left.take(key.len() + RecordRef::read(row).value.len());
-    let rows: Vec<Row> = writer
-        .scan(Family::Cur, &request.from_key, None)
-        .take_while(fits)
-        .collect();
+    let rows: Vec<Row> = writer.scan(Family::Cur, from_key, None).take_while(fits).collect();
     for (key, row) in &rows {
         writer.remove_record(key, row);
     }
@@ -86,13 +93,9 @@ pub(super) fn clear<E: Engine>(
     for at in &events {
         writer.remove_event(at);
     }
-    if writer.state.keys_total == 0 && events.len() < CLEARED.rows {
-        restore.set_phase(Phase::Loading);
-    }
     // After the last key, the next step starts over, in case `from_key` has skipped some.
-    Ok(rows
-        .last()
-        .map_or_else(Bytes::new, |(key, _)| Bytes::copy_from_slice(key)))
+    let next_key = rows.last().map_or_default(|(key, _)| Bytes::copy_from_slice(key));
+    (next_key, writer.state.keys_total == 0 && events.len() < CLEARED.rows)
 }
 
 pub(super) fn load<E: Engine>(
@@ -101,9 +104,15 @@ pub(super) fn load<E: Engine>(
     request: &RestoreLoad,
     changes: &mut Vec<LeaseChange>,
 ) -> Result<(), Error> {
+    check_load(request, writer.revision(), restore.standby.is_some())?;
+    insert(writer, request, changes);
+    Ok(())
+}
+
+/// Fails unless `request` fits a cluster at `revision`.
+pub(super) fn check_load(request: &RestoreLoad, revision: i64, is_fill: bool) -> Result<(), Error> {
     // A record at the current revision needs an event, which only a fill writes.
-    let is_fill = restore.standby.is_some();
-    let earlier = 0..writer.revision() + i64::from(is_fill);
+    let earlier = 0..revision + i64::from(is_fill);
     let is_valid = |key: &RestoredKey| {
         let has_revisions = earlier.contains(&key.create_revision) && earlier.contains(&key.mod_revision);
         !key.key.is_empty() && has_revisions && key.mod_position >= 0 && key.version > 0
@@ -115,6 +124,11 @@ pub(super) fn load<E: Engine>(
             "dipper: a restored key or lease is malformed, or newer than the cluster's revision",
         ));
     }
+    Ok(())
+}
+
+/// Adds the leases and keys of a load that is checked.
+pub(super) fn insert<E: Engine>(writer: &mut Writer<'_, E>, request: &RestoreLoad, changes: &mut Vec<LeaseChange>) {
     for lease in &request.leases {
         follow::set_lease(writer, lease.id, lease.ttl, changes);
     }
@@ -130,7 +144,27 @@ pub(super) fn load<E: Engine>(
     for key in &request.deleted {
         writer.insert_event(key.mod_position, &key.key, None);
     }
-    Ok(())
+}
+
+/// Gives a standby the users of the fill that `request` ends.
+pub(super) fn copy_users<E: Engine>(writer: &mut Writer<'_, E>, request: &RestoreOpen) -> Result<(), Error> {
+    let copy = request.users.as_ref();
+    users::copy(
+        writer,
+        copy.ok_or(Error::InvalidArgument("dipper: a fill must set the users"))?,
+    )
+}
+
+/// Gives a standby that has all keys the source's moves and position.
+pub(super) fn end_fill<E: Engine>(writer: &mut Writer<'_, E>, request: &RestoreOpen, changes: &mut Vec<LeaseChange>) {
+    moves::set_table(writer, &request.moves.clone().unwrap_or_default(), changes);
+    follow::set_place(writer, request.place.unwrap_or_default());
+    // The command has a minute for its first heartbeat.
+    let heartbeat = Heartbeat {
+        lag_ms: Some(0),
+        ..Heartbeat::default()
+    };
+    members::record_heartbeat(writer, &heartbeat);
 }
 
 /// Returns the record of a restored key.
@@ -162,13 +196,8 @@ pub(super) fn open<E: Engine>(
         ));
     }
     if restore.standby.is_some() {
-        let copy = request.users.as_ref();
-        users::copy(
-            writer,
-            copy.ok_or(Error::InvalidArgument("dipper: a fill must set the users"))?,
-        )?;
-        moves::set_table(writer, &request.moves.clone().unwrap_or_default(), changes);
-        follow::set_place(writer, request.place.unwrap_or_default());
+        copy_users(writer, request)?;
+        end_fill(writer, request, changes);
         return Ok(());
     }
     if let Some(enable) = &request.enable_auth {

@@ -6,6 +6,9 @@
 //!
 //!          close            clear              clear, repeatedly            load, users; open
 //!   open  ------>  CLOSED  ------>  CLEARING  ------------------>  LOADING  ----------------->  open       (`direct`)
+//!
+//!             prepare, stage             commit_refill            swap, repeatedly; finish
+//!   standby  --------------->  standby  -------------->  SWAPPING  ------------------------>  standby       (`refill`)
 //! ```
 //! | phase | writes | reads | watches | renewals | `abandon` reopens it |
 //! |---|---|---|---|---|---|
@@ -16,6 +19,7 @@
 //! state, the new one starts in CLEARING, and cannot be abandoned either. Nothing replaces one that is SWAPPING.
 
 mod direct;
+mod refill;
 mod refusals;
 mod staged;
 
@@ -68,6 +72,10 @@ pub(super) fn apply<E: Engine>(
         (Step::Stage(request), _) if id != restore.id => staged::stage(writer, id, request)?,
         (Step::Abandon(_), _) if id != restore.id && staged::is_staging(writer, id) => staged::end(writer, id),
         (Step::Close(close), _) if id != restore.id => restore = begin(writer, id, close)?,
+        (Step::CommitRefill(request), _) if id != restore.id => {
+            restore = begin(writer, id, &request.close.clone().unwrap_or_default())?;
+            refill::commit(writer, &mut restore, request)?;
+        }
         _ if id != restore.id => return Err(RESTORE_ENDED),
         (Step::Abandon(_), Phase::Closed | Phase::Abandoned) => {
             restore.set_phase(Phase::Abandoned);
@@ -79,6 +87,11 @@ pub(super) fn apply<E: Engine>(
             ));
         }
         (_, Phase::Abandoned) => return Err(RESTORE_ENDED),
+        (Step::Swap(_), Phase::Swapping) if restore.standby.is_some() => refill::swap(writer, &restore, changes),
+        (Step::Finish(_), Phase::Swapping) if restore.standby.is_some() => {
+            refill::finish(writer, &restore, changes)?;
+            finish(writer, &mut restore);
+        }
         (Step::Swap(_), Phase::Swapping) => staged::swap(writer, changes),
         (Step::Finish(_), Phase::Swapping) => {
             staged::finish(writer)?;

@@ -12,7 +12,10 @@ use proto::{
     },
 };
 
-use super::refusals::{BUSY, OUT_OF_ORDER, RESTORE_ENDED, TEXT_BYTES_MAX, TEXT_TOO_LONG, check_restorable};
+use super::{
+    refill,
+    refusals::{BUSY, OUT_OF_ORDER, RESTORE_ENDED, TEXT_BYTES_MAX, TEXT_TOO_LONG, check_restorable},
+};
 use crate::{
     auth::Principal,
     engine::{Engine, Family, Rows, corrupt},
@@ -45,9 +48,14 @@ pub(super) fn prepare<E: Engine>(writer: &mut Writer<'_, E>, id: u64, request: R
         Some(staging) if staging.id == id => return Ok(()),
         _ if membership.recorded_custody().is_partial() => return Err(BUSY),
         Some(staging) if staging.id != request.previous_id => return Err(RESTORE_ENDED),
-        _ => check_restorable(writer)?,
+        _ => {}
     }
+    let refill = match request.refill_revision {
+        0 => check_restorable(writer).map(|()| None)?,
+        revision => Some(refill::prepare(writer, revision)?),
+    };
     let staging = Staging {
+        refill,
         id,
         timeout_ms: request.timeout_ms,
         ..Staging::default()
@@ -67,6 +75,11 @@ pub(super) fn stage<E: Engine>(writer: &mut Writer<'_, E>, id: u64, request: &Re
         }
         if !is_valid(chunk) {
             return Err(MALFORMED);
+        }
+        match (&mut staging.refill, &chunk.load) {
+            (Some(refill), Some(load)) => refill::stage(refill, load)?,
+            (None, None) => {}
+            _ => return Err(MALFORMED),
         }
         let row = chunk.encode_to_vec();
         staging.hash = staging.hash.wrapping_add(hash::of_chunk(number, &row));
@@ -105,7 +118,7 @@ pub(super) fn commit<E: Engine>(
 ) -> Result<(), Error> {
     let mut staging = staging_of(writer, restore.id)?;
     verify(writer, &staging, request)?;
-    if restore.standby.is_some() {
+    if restore.standby.is_some() || staging.refill.is_some() {
         return Err(OUT_OF_ORDER);
     }
     staging.chunks -= request.final_chunks;
@@ -219,12 +232,12 @@ pub(super) fn finish<E: Engine>(writer: &mut Writer<'_, E>) -> Result<(), Error>
     Ok(())
 }
 
-fn staging_of<E: Engine>(writer: &Writer<'_, E>, id: u64) -> Result<Staging, Error> {
+pub(super) fn staging_of<E: Engine>(writer: &Writer<'_, E>, id: u64) -> Result<Staging, Error> {
     let staging = writer.registry.membership.staging.clone();
     staging.filter(|staging| staging.id == id).ok_or(RESTORE_ENDED)
 }
 
-fn read_chunk<E: Engine>(writer: &Writer<'_, E>, id: u64, number: u64) -> StagedChunk {
+pub(super) fn read_chunk<E: Engine>(writer: &Writer<'_, E>, id: u64, number: u64) -> StagedChunk {
     let row = writer.get(Family::Val, &layout::staged_chunk(id, number));
     let row = row.unwrap_or_else(|| corrupt(format_args!("state: staged chunk {number} is missing")));
     StagedChunk::decode(row).unwrap_or_else(|error| corrupt(format_args!("staged chunk {number}: {error}")))

@@ -310,6 +310,9 @@ fn restore_step(request: &RestoreStep) -> Fields {
         Some(restore_step::Step::Commit(commit)) => {
             with_backup(step("commit"), commit.backup).text("way_back", &commit.way_back)
         }
+        Some(restore_step::Step::CommitRefill(commit)) => {
+            step("commit").text("source", commit.close.as_ref().map_or("", |close| &close.source))
+        }
         Some(restore_step::Step::Swap(_)) => step("swap"),
         Some(restore_step::Step::Finish(_)) => step("finish"),
         None => Fields::default(),

@@ -1,0 +1,75 @@
+//! Runs `follow` as a service: with metrics, with new connections when a certificate changes, and until SIGTERM.
+
+use std::{fs, future::pending, time::Duration};
+
+use tokio::{
+    net::TcpListener,
+    signal::unix::{SignalKind, signal},
+    time::sleep,
+};
+
+use crate::{
+    args::global::Global,
+    failure::{Exit, Failure},
+    output::print_note,
+    support::standby_health,
+};
+
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Runs `follow` until it fails, and starts it again whenever the TLS files of `clusters` change. Its argument says whether
+/// it runs for the first time.
+pub async fn run(
+    listen_metrics: Option<&str>,
+    clusters: [&Global; 2],
+    follow: impl AsyncFn(bool) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut terminate = signal(SignalKind::terminate())?;
+    let repeat = async {
+        let mut is_first = true;
+        loop {
+            let loaded = tls_files(clusters);
+            tokio::select! {
+                result = Box::pin(follow(is_first)) => return result,
+                () = replaced(clusters, loaded) => print_note("The TLS files have changed. Connecting again"),
+            }
+            is_first = false;
+        }
+    };
+    tokio::select! {
+        result = repeat => result,
+        failure = serve(listen_metrics) => Err(failure),
+        _ = terminate.recv() => Ok(()),
+    }
+}
+
+fn tls_files(clusters: [&Global; 2]) -> Vec<Option<Vec<u8>>> {
+    let paths = clusters.into_iter().flat_map(Global::tls_files);
+    paths.map(|path| fs::read(path).ok()).collect()
+}
+
+/// Resolves when the files differ from the `loaded` ones, and are usable. A certificate and its key are replaced one by one.
+async fn replaced(clusters: [&Global; 2], loaded: Vec<Option<Vec<u8>>>) {
+    let mut previous = loaded.clone();
+    loop {
+        sleep(RELOAD_INTERVAL).await;
+        let present = tls_files(clusters);
+        if present != loaded && present == previous && clusters.iter().all(|cluster| cluster.client().is_ok()) {
+            return;
+        }
+        previous = present;
+    }
+}
+
+/// Serves the metrics and the health check on `address`, if there is one. Returns only if that fails.
+async fn serve(address: Option<&str>) -> Failure {
+    if let Some(address) = address {
+        let host = if address.starts_with(':') { "0.0.0.0" } else { "" };
+        let listener = TcpListener::bind(format!("{host}{address}"));
+        if let Err(error) = async { axum::serve(listener.await?, standby_health::routes()).await }.await {
+            let text = format!("cannot serve metrics on {address}: {error}. Change --listen-metrics");
+            return Failure::new(Exit::Io, text);
+        }
+    }
+    pending().await
+}
