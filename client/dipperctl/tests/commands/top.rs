@@ -79,7 +79,7 @@ async fn short_connections_of_one_host_add_up_in_one_row() {
     let (server, _) = one().await;
     let url = server.client_url(0).to_owned();
     let flood = tokio::spawn(async move {
-        for number in 0.. {
+        for number in 0..1_000_000 {
             let client = Client::builder().endpoints([&url]).lazy().unwrap();
             drop(client.put(format!("jobs/{number}"), "").await);
         }

@@ -140,13 +140,11 @@ impl<'a> Writer<'a> {
                     }
                     refused.extend(refusal.map(|refusal| (step, refusal)));
                 }
-                Err(error) => match refusal_of(&error) {
-                    Some(refusal) => refused.push((step, refusal)),
-                    None => {
-                        pending.push(step);
-                        first_error.get_or_insert(error);
-                    }
-                },
+                Err(error) if let Some(refusal) = refusal_of(&error) => refused.push((step, refusal)),
+                Err(error) => {
+                    pending.push(step);
+                    first_error.get_or_insert(error);
+                }
             }
         }
         first_error.map_or(Ok(()), Err)

@@ -38,18 +38,16 @@ impl State<'_> {
             keys_only: true,
             ..RangeRequest::default()
         };
-        let found = match self {
-            Self::Past(Past {
-                restored: Some(restored),
-                ..
-            }) => (restored.view().with_old_copies().range(&request)).map_err(|error| unreadable(&error))?,
-            _ => {
-                let read = async |client: &Client| {
-                    let get = client.get(key.clone()).range_end(range_end.clone());
-                    get.revision(self.revision()).limit(1).keys_only().await
-                };
-                (with_retries(client, read).await).map_err(|error| read_failure(error, self.revision()))?
-            }
+        let found = if let Self::Past(past) = self
+            && let Some(restored) = &past.restored
+        {
+            (restored.view().with_old_copies().range(&request)).map_err(|error| unreadable(&error))?
+        } else {
+            let read = async |client: &Client| {
+                let get = client.get(key.clone()).range_end(range_end.clone());
+                get.revision(self.revision()).limit(1).keys_only().await
+            };
+            (with_retries(client, read).await).map_err(|error| read_failure(error, self.revision()))?
         };
         Ok(found.kvs.into_iter().next().map(|kv| kv.key))
     }
