@@ -15,10 +15,11 @@ from lib.rpc import CHANNEL_OPTIONS, Message
 STEP_SECONDS_MAX = 120
 REQUEST_SECONDS_MAX = 10
 PASSWORD = "aging"
+ENTRIES_PER_FLUSH = 4
 FLAGS = [
     # The smallest budget, so that the caches fill early and freed memory returns to the kernel immediately.
     "--memory-budget=32MiB",
-    "--snapshot-count=4",
+    f"--snapshot-count={ENTRIES_PER_FLUSH}",
     "--snapshot-catchup-entries=2",
     "--auth-token-ttl=10",
     "--bcrypt-cost=4",

@@ -22,6 +22,9 @@ PER_DAY = {
 }
 # The rise over a whole run that is ignored, by unit.
 RISE_MIN = {"count": 2, "bytes": 4096, "memory bytes": 1 << 20, "s": 0.1, "CPU s": 0.02}
+# A member merges its blob files from 64 on, once a second. Without that, they would level off at one per lasting value.
+BLOB_FILES = "*N.blob, count"
+BLOB_FILES_MAX = 2 * 64
 # Files that RocksDB rotates at a documented size, which a run may not reach. One write can exceed that size slightly.
 LIMITS = {
     "*/MANIFEST-N, bytes": (256 + 64) << 10,
@@ -30,6 +33,7 @@ LIMITS = {
     "*/LOG, bytes": (4096 + 64) << 10,
     "*/LOG.old.N, bytes": 3 * (4096 + 64) << 10,
     "*/LOG.old.N, count": 3,
+    BLOB_FILES: BLOB_FILES_MAX,
 }
 
 
@@ -67,6 +71,8 @@ def report(samples: Sequence[Mapping[str, float]], events: Mapping[str, int]) ->
             year = short(limit if limit and fit.trend is Trend.BELOW_LIMIT else fit.last)
         print(f"{name:<{width}}{short(fit.last):>10}{short(fit.slope):>11}{short(fit.resolution):>11}  {year}, {fit.trend.value}")
     check(not growing, "these keep growing:\n  " + "\n  ".join(growing))
+    unmerged = [name for name, values in series.items() if fnmatchcase(name, BLOB_FILES) and max(values) > BLOB_FILES_MAX]
+    check(not unmerged, f"these exceeded {BLOB_FILES_MAX}:\n  " + "\n  ".join(unmerged))
 
 
 def short(number: float) -> str:

@@ -14,7 +14,7 @@ from lib.members import Member
 from lib.rpc import Message, compressible, prefix
 
 from .archive import STAND_INS_MAX, Changes
-from .cluster import PASSWORD, STEP_SECONDS_MAX, Cluster, Session, metrics
+from .cluster import ENTRIES_PER_FLUSH, PASSWORD, STEP_SECONDS_MAX, Cluster, Session, metrics
 
 # The MANIFEST records the first and last key of each file, so long keys age it faster.
 KEY_BYTES = 1000
@@ -28,6 +28,10 @@ PUTS_PER_COMPACTION = 12
 # The large values of 8 rounds make an archive snapshot due, after which retention can delete objects.
 LARGE_PUTS_PER_COMPACTION = 4
 LARGE_VALUE_BYTES = 256 << 10
+# Values that are stored out of line and outlast many rounds. Each is written in a flush of its own, and so in its own blob file.
+LASTING_KEYS = 600
+LASTING_VALUE_BYTES = 3 << 10
+LASTING_PUTS_PER_ROUND = 12
 VISITORS = 48
 VISITOR_THREADS = 8
 WATCHES_PER_VISITOR = 16
@@ -57,6 +61,9 @@ class Workload:
         for first in range(0, KEYS, 100):
             puts = [{"request_put": self.small_put(key)} for key in range(first, first + 100)]
             self.writer.call("KV.Txn", pb.TxnRequest(success=puts))
+        for first in range(0, LASTING_KEYS, 100):
+            puts = [{"request_put": self.lasting_put(key)} for key in range(first, first + 100)]
+            self.writer.call("KV.Txn", pb.TxnRequest(success=puts))
         self.changes = Changes(cluster.archive)
 
     def run_round(self) -> None:
@@ -68,6 +75,7 @@ class Workload:
         with ThreadPoolExecutor(VISITOR_THREADS) as pool:
             list(pool.map(self.visit, range(VISITORS)))
         self.counts.update(connections=VISITORS, logins=VISITORS, leases=VISITORS, watches=VISITORS * WATCHES_PER_VISITOR)
+        self.replace_lasting_values()
         self.fail_over(cluster.paused)
         for _ in range(COMPACTIONS - COMPACTIONS_AFTER_PAUSE):
             self.write_and_compact()
@@ -163,6 +171,13 @@ class Workload:
         self.times["time to elect"] = time.monotonic() - began
         self.times["CPU time to elect"] = followers_cpu_seconds() - cpu
 
+    def replace_lasting_values(self) -> None:
+        first = self.rounds * LASTING_PUTS_PER_ROUND
+        for key in range(first, first + LASTING_PUTS_PER_ROUND):
+            self.writer.call("KV.Put", self.lasting_put(key % LASTING_KEYS))
+            for _ in range(ENTRIES_PER_FLUSH):
+                self.writer.call("KV.Put", self.small_put(self.random.randrange(KEYS)))
+
     def write_and_compact(self) -> None:
         for key in range(LARGE_PUTS_PER_COMPACTION):
             self.writer.call("KV.Put", pb.PutRequest(key=b"/large/%d" % key, value=self.random.randbytes(LARGE_VALUE_BYTES)))
@@ -204,6 +219,9 @@ class Workload:
         self.times["time to start"] = time.monotonic() - began
         self.times["CPU time to start"] = self.cluster.cpu_seconds(member)
         self.sessions[member] = Session(member)
+
+    def lasting_put(self, key: int) -> Message:
+        return pb.PutRequest(key=b"/lasting/%d" % key, value=self.random.randbytes(LASTING_VALUE_BYTES))
 
     def small_put(self, key: int) -> Message:
         return pb.PutRequest(key=(b"/small/%06d/" % key).ljust(KEY_BYTES, b"k"), value=compressible(self.random, VALUE_BYTES))

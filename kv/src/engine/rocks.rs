@@ -7,11 +7,11 @@
 //! (`space_wait`). No other module in this crate uses RocksDB directly.
 
 mod blob_gc;
-mod blob_opening;
 mod block_cache;
 mod collector;
 mod cursor;
 mod db;
+mod file_opening;
 mod flush_gate;
 mod garbage;
 pub mod manifest;
@@ -57,7 +57,7 @@ pub struct RocksOptions {
     /// Target SST file size: small enough to keep compactions short, and large enough that all files of a 100 GB
     /// database can stay open.
     pub file_bytes: u64,
-    /// Maximum number of open SST files, or `None` for no limit.
+    /// Maximum number of open SST and blob files, or `None` for no limit.
     pub open_files_max: Option<i32>,
     /// Threads for flushes and compactions.
     pub background_jobs: i32,
@@ -87,21 +87,23 @@ pub struct VerifyProgress {
 #[derive(Clone)]
 pub struct RocksEngine {
     db: Arc<DB>,
-    visited_blob_files: Arc<VisitedBlobFiles>,
+    visited_files: Arc<VisitedFiles>,
     collector: Arc<Collector>,
     flush_gate: Arc<SnapshotGate>,
+    /// Target size of an SST or blob file.
+    file_bytes: u64,
     /// Number of bytes that a scan reads with one iterator.
     scan_step_bytes: usize,
     when_full: WhenFull,
 }
 
-/// Names of the live blob files that [`RocksEngine::open_value_files`] has visited.
+/// Names of the live files that [`RocksEngine::open_files`] has visited.
 #[derive(Default)]
 #[allow(
     clippy::disallowed_types,
     reason = "the names belong to the instance, which its clones share"
 )]
-struct VisitedBlobFiles(std::sync::Mutex<BTreeSet<String>>);
+struct VisitedFiles(std::sync::Mutex<BTreeSet<String>>);
 
 impl RocksEngine {
     /// Removes the obsolete files of the instance in `path`, which must not be open.

@@ -15,9 +15,9 @@ pub const BACKUP_TAKEN_WITHIN: Duration = Duration::from_mins(5);
 pub const BACKUP_WAITS_MAX: Duration = Duration::from_hours(1);
 /// Minimum open-file limit, for RocksDB's tables and logs, peers and client connections.
 pub const OPEN_FILES_MIN: u64 = 1024;
-/// The state machine keeps all SST files open if its share of the open-file limit is at least this value. That avoids
-/// the small cost that a bounded table cache adds to every read. The value is enough for 1 TiB in files of 64 MiB.
-pub const STATE_FILES_UNBOUNDED: i32 = 16_384;
+/// Maximum number of files that the state machine keeps open, however high the open-file limit is. It is enough for 1 TiB
+/// in blob files of 4 MiB.
+pub const STATE_FILES_MAX: i32 = 1 << 18;
 
 /// Maximum size of FORMAT and PEERS, which are a few lines long. A larger file is rejected instead of loaded.
 pub const SMALL_FILE_BYTES_MAX: u64 = 64 << 10;

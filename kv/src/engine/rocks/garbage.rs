@@ -30,11 +30,15 @@ impl RocksEngine {
     /// garbage. With no file left, continues with [`Self::rewrite_values`]. Returns false if there is nothing to do now.
     /// Call it periodically from a thread that may block. Only flushed changes count.
     pub fn collect_garbage(&self, garbage_ratio_min: f64) -> bool {
-        // An iterator keeps the files that a rewrite replaces, so further rewrites would only use up the free space.
-        let has_pinned_files = columns(&self.db).any(|(family, _)| {
+        !self.has_pinned_files() && (self.collect_table(garbage_ratio_min) || self.rewrite_values(garbage_ratio_min))
+    }
+
+    /// Returns whether an iterator keeps files that a rewrite has replaced. Further rewrites would then only use up the free
+    /// space.
+    pub(super) fn has_pinned_files(&self) -> bool {
+        columns(&self.db).any(|(family, _)| {
             self.property(family, "rocksdb.total-sst-files-size") > self.property(family, "rocksdb.live-sst-files-size")
-        });
-        !has_pinned_files && (self.collect_table(garbage_ratio_min) || self.rewrite_values(garbage_ratio_min))
+        })
     }
 
     fn collect_table(&self, garbage_ratio_min: f64) -> bool {
@@ -158,14 +162,14 @@ impl RocksEngine {
 
 /// An inclusive range of keys in one column family.
 #[derive(Clone, Copy)]
-struct Span<'a> {
-    family: Family,
-    first: &'a [u8],
+pub(super) struct Span<'a> {
+    pub(super) family: Family,
+    pub(super) first: &'a [u8],
     last: &'a [u8],
 }
 
 impl<'a> Span<'a> {
-    fn of(file: &'a LiveFile) -> Self {
+    pub(super) fn of(file: &'a LiveFile) -> Self {
         let family = Family::ALL
             .into_iter()
             .find(|family| family.name() == file.column_family_name);

@@ -94,9 +94,10 @@ impl RocksEngine {
         })?;
         let engine = Self {
             db: Arc::new(db),
-            visited_blob_files: Arc::default(),
+            visited_files: Arc::default(),
             collector,
             flush_gate: Arc::new(SnapshotGate::new()),
+            file_bytes: options.file_bytes,
             scan_step_bytes: (options.file_bytes / SCAN_STEPS_PER_FILE) as usize,
             when_full: WhenFull::default(),
         };
@@ -150,7 +151,6 @@ fn instance_options(options: &RocksOptions, is_new: bool) -> Options {
     instance.create_if_missing(is_new);
     instance.set_atomic_flush(true);
     instance.set_paranoid_checks(true);
-    // With no open-file limit, RocksDB opens all SST files at startup, which detects corrupt footers early.
     instance.set_max_open_files(options.open_files_max.unwrap_or(-1));
     instance.set_max_background_jobs(options.background_jobs);
     instance.set_db_write_buffer_size(MEMTABLES_MAX as usize * options.memtable_bytes);

@@ -167,7 +167,7 @@ impl StateDirectory {
         let options = RocksOptions {
             block_cache_bytes: memory.block_cache_bytes(),
             memtable_bytes: memory.memtable_bytes(),
-            open_files_max: Shares::of_this_process().state_files,
+            open_files_max: Some(Shares::of_this_process().state_files),
             ..RocksOptions::default()
         };
         RocksEngine::open_read_only(&path, &options)
@@ -368,7 +368,7 @@ pub fn options(own: MemberId, members: &[MemberId], disk: disks::Shares, memory:
             block_cache_bytes: memory.block_cache_bytes(),
             memtable_bytes: memory.memtable_bytes().min(disk.file_bytes as usize) / 8 * eighths,
             file_bytes: disk.file_bytes,
-            open_files_max: Shares::of_this_process().state_files,
+            open_files_max: Some(Shares::of_this_process().state_files),
             // With fewer than 8 background jobs, RocksDB reserves exactly one job for flushes.
             background_jobs: 1 + disk.compactions as i32,
         },

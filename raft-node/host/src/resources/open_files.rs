@@ -5,14 +5,14 @@
 //! so that they cannot use up the descriptors needed for the member's own files:
 //!
 //! ```text
-//!   limit    1/2 clients' connections | 1/4 tables of the state | 1/4 logs, peers, snapshots, scrapes, the rest
+//!   limit    1/2 clients' connections | 1/4 files of the state | 1/4 logs, peers, snapshots, scrapes, the rest
 //! ```
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{
     Cause, StartError,
-    limits::{CONNECTIONS_MAX, OPEN_FILES_MIN, STATE_FILES_UNBOUNDED},
+    limits::{CONNECTIONS_MAX, OPEN_FILES_MIN, STATE_FILES_MAX},
 };
 
 /// How many files each part of a member may have open.
@@ -20,8 +20,8 @@ use crate::{
 pub struct Shares {
     /// Maximum number of client connections.
     pub connections: usize,
-    /// Maximum number of SST files that the state machine keeps open. `None` means unlimited.
-    pub state_files: Option<i32>,
+    /// Maximum number of SST and blob files that the state machine keeps open.
+    pub state_files: i32,
 }
 
 impl Shares {
@@ -31,10 +31,9 @@ impl Shares {
     }
 
     fn of(limit: u64) -> Self {
-        let tables = i32::try_from(limit / 4).ok();
         Self {
             connections: usize::try_from(limit / 2).map_or(CONNECTIONS_MAX, |half| half.min(CONNECTIONS_MAX)),
-            state_files: tables.filter(|tables| *tables < STATE_FILES_UNBOUNDED),
+            state_files: i32::try_from(limit / 4).map_or(STATE_FILES_MAX, |quarter| quarter.min(STATE_FILES_MAX)),
         }
     }
 }
@@ -74,14 +73,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_and_sst_files_stay_within_open_file_limit() {
+    fn connections_and_state_files_stay_within_open_file_limit() {
         for limit in [OPEN_FILES_MIN, 4096, 65_536, 1 << 20, u64::MAX] {
             let shares = Shares::of(limit);
             assert!(shares.connections as u64 <= limit / 2, "{limit}");
-            let tables = shares.state_files.unwrap_or(STATE_FILES_UNBOUNDED);
-            assert!(tables as u64 <= limit / 4, "{limit}");
+            assert!(shares.state_files as u64 <= limit / 4, "{limit}");
         }
         assert_eq!(Shares::of(u64::MAX).connections, CONNECTIONS_MAX);
-        assert_eq!(Shares::of(1 << 20).state_files, None);
+        assert_eq!(Shares::of(65_536).state_files, 16_384);
     }
 }

@@ -62,7 +62,7 @@ pub async fn watch_files(node: &Node) -> Infallible {
         let check = move || {
             let mut version = Some((flushed, lost_files::state_changed_at()));
             if ending.check_files().is_none() && version != inspected {
-                if engine.open_value_files() {
+                if engine.open_files() {
                     // The next check continues with the remaining files.
                     version = None;
                 }

@@ -81,7 +81,7 @@ async fn scrub(node: &Node, log: RocksReader) -> Result<(), FileError> {
     Ok(())
 }
 
-/// Rewrites the state's files that hold much garbage.
+/// Rewrites the state's files that hold much garbage, and merges small blob files.
 pub async fn collect_garbage(node: Arc<Node>, space: Arc<Space>) {
     let mut due_when_busy = Instant::now();
     loop {
@@ -97,6 +97,11 @@ pub async fn collect_garbage(node: Arc<Node>, space: Arc<Space>) {
         // RocksDB's own compactions never rewrite blob files, so this must keep up with any load.
         let engine = node.published.engine.load_full();
         blocking(move || engine.rewrite_values(blob_ratio_min)).await;
+        // A merge needs space and frees none.
+        if !is_full {
+            let engine = node.published.engine.load_full();
+            blocking(move || engine.merge_value_files()).await;
+        }
         let began = Instant::now();
         if is_full || !is_busy || began >= due_when_busy {
             let engine = node.published.engine.load_full();
