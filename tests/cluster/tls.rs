@@ -455,6 +455,31 @@ fn certificates_are_renewed_and_revoked_without_breaking_watches() {
 }
 
 #[test]
+fn expiring_ca_is_logged_and_exported() {
+    let openssl = openssl::Openssl::new();
+    openssl.sign_itself("short-lived", "");
+    let by_ca = "-CA short-lived.crt -CAkey short-lived.key -days 365 -addext subjectAltName=IP:127.0.0.1";
+    openssl.sign_itself("member", by_ca);
+    let mut cluster = Cluster::prepare_dipper(1, &[]);
+    let port = Port::reserve();
+    let urls = format!("{},{}", cluster.client_url(0), https(&port.url()));
+    let member = cluster.member_mut(0);
+    member.set_flag("listen-client-urls", &urls);
+    member.arguments.extend([
+        flag("cert-file", &openssl.file("member.crt")),
+        flag("key-file", &openssl.file("member.key")),
+        flag("trusted-ca-file", &openssl.file("short-lived.crt")),
+    ]);
+    cluster.start_all();
+    let ends = cluster.metric(0, "dipper_certificate_ends_seconds{side=\"client\"}");
+    let days = (ends - api::tls::seconds_since_1970() as f64) / 86_400.0;
+    assert!((1.0..=2.0).contains(&days), "{days}");
+    cluster
+        .member_mut(0)
+        .await_log("CN=short-lived", Duration::from_secs(30));
+}
+
+#[test]
 fn insecure_suite_in_cipher_suites_flag_is_ignored_and_logged() {
     let suites = "--cipher-suites=TLS_RSA_WITH_AES_256_GCM_SHA384,TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256";
     let mut cluster = Cluster::prepare_dipper(1, &["--auto-tls", suites]);

@@ -109,7 +109,7 @@ pub(super) fn certificates(page: &mut Page, certificates: &[(&'static str, i64)]
     let mut family = page.family(
         "dipper_certificate_ends_seconds",
         "gauge",
-        "Expiry time of the certificate presented to clients or peers, in Unix seconds.",
+        "Expiry time of the certificate presented to clients or peers, or of its CA if that is earlier, in Unix seconds.",
     );
     for (side, ends) in certificates {
         family.series(&[("side", side)], *ends);

@@ -13,6 +13,7 @@ use x509_parser::{parse_x509_crl, pem::parse_x509_pem};
 use super::{
     OwnCertificate, Side, TlsSettings,
     certificate::{Certificate, strip_leading_zeros},
+    expiry::{self, Expiry},
     self_signed,
 };
 
@@ -22,8 +23,10 @@ pub struct Files {
     pub client: Arc<ClientConfig>,
     /// Serial numbers of revoked certificates.
     pub revoked: BTreeSet<Vec<u8>>,
-    /// Earliest expiry time of the member's own certificates, in Unix seconds.
-    pub expires_at: i64,
+    /// Expiry time of the certificate that the member presents to incoming connections, in Unix seconds.
+    pub own_expires_at: i64,
+    /// The first expiry among the member's certificates and the CAs that it depends on.
+    pub expiry: Expiry,
 }
 
 /// Size, inode and modification time (seconds, nanoseconds) of a file, used to detect changes.
@@ -65,10 +68,11 @@ impl Files {
             Some(file) => Some(read(file, certificates)?),
             None => None,
         };
-        let mut expires_at = i64::MAX;
-        for (certificates, _) in [Some(&own), outgoing.as_ref()].into_iter().flatten() {
-            expires_at = expires_at.min(Certificate::read(&certificates[0])?.expires_at);
-        }
+        let own_expires_at = Certificate::read(&own.0[0])?.expires_at;
+        let chains = [Some(&own), outgoing.as_ref()].into_iter().flatten();
+        let chains = chains.map(|(chain, _)| chain.as_slice());
+        let expiry = expiry::first(chains, trusted_cas.as_deref().unwrap_or_default(), &provider);
+        let expiry = expiry.expect("the member's certificate has been parsed");
         let trust = match (&settings.certificate, &trusted_cas) {
             (OwnCertificate::SelfSigned { .. }, _) => Trust::Anyone,
             (_, Some(trusted_cas)) => Trust::Signed(trusted_cas.clone()),
@@ -87,7 +91,8 @@ impl Files {
                 Some(file) => read(file, revoked)?,
                 None => BTreeSet::new(),
             },
-            expires_at,
+            own_expires_at,
+            expiry,
         })
     }
 }

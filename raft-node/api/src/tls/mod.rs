@@ -16,12 +16,14 @@
 //!   self_signed   generates and stores the certificate of --auto-tls
 //!   handshakes    the handshake thread
 //!   certificate   parses the identity in a certificate
+//!   expiry        finds the first certificate of a chain to expire
 //!   revocation    closes the connections of revoked certificates
 //!   address       checks a peer's source address against its certificate
 //! ```
 
 mod address;
 mod certificate;
+mod expiry;
 mod files;
 mod handshakes;
 mod revocation;
@@ -53,6 +55,7 @@ use self::{
 };
 pub use self::{
     certificate::{Certificate, now as seconds_since_1970},
+    expiry::Expiry,
     files::is_supported_suite,
     handshakes::Handshakes,
 };
@@ -272,16 +275,17 @@ impl Tls {
         self.settings.trusted_ca_file.is_some()
     }
 
-    /// Returns the earliest expiry time of this member's certificates, in Unix seconds.
-    pub fn expires_at(&self) -> i64 {
-        self.files.load().expires_at
+    /// Returns the first expiry among this member's certificates and the CAs that it depends on.
+    pub fn expiry(&self) -> Expiry {
+        self.files.load().expiry.clone()
     }
 
     /// Reloads the files if they have changed, and renews a self-signed certificate that expires soon.
     pub fn refresh(&self) {
         let stamps = files::stamps(&self.settings);
         let mut known = self.stamps.lock().unwrap_or_else(PoisonError::into_inner);
-        let expires_soon = self.expires_at() - seconds_since_1970() < limits::CERTIFICATE_EXPIRY_MARGIN_SECONDS;
+        let seconds_left = self.files.load().own_expires_at - seconds_since_1970();
+        let expires_soon = seconds_left < limits::CERTIFICATE_EXPIRY_MARGIN_SECONDS;
         if stamps == *known && !(self.is_self_signed() && expires_soon) {
             return;
         }

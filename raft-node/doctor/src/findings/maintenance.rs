@@ -155,9 +155,13 @@ pub fn certificates(cluster: &Cluster) -> Vec<Finding> {
                 0.0..2.0 => format!("expires in {:.0} h", days * 24.0),
                 _ => format!("expires in {days:.0} days"),
             };
-            let text = format!("The TLS certificate of {} for its {side} port {when}", member.name);
+            let text = format!(
+                "The TLS certificate of {} for its {side} port, or its CA, {when}",
+                member.name
+            );
             findings.push(bad(check, text).step(format!(
-                "On {}, replace the files of {prefix}cert-file and {prefix}key-file. No restart is needed.",
+                "On {}, the log line `a certificate expires soon` names it. Replace the files of {prefix}cert-file and \
+                 {prefix}key-file, and for a CA first add a new one to {prefix}trusted-ca-file. No restart is needed.",
                 quoted_name(member)
             )));
         }

@@ -255,7 +255,7 @@ fn thresholds() {
         (
             certificate(15),
             certificate(13),
-            "The TLS certificate of m2 for its peer port expires in 13 days",
+            "The TLS certificate of m2 for its peer port, or its CA, expires in 13 days",
         ),
     ] {
         let problems = |metrics| problems(&cluster(&[Some(DIPPER), Some(metrics), Some(DIPPER)]));

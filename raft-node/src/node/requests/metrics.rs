@@ -137,7 +137,7 @@ impl MetricsSource {
             certificates: self
                 .certificates
                 .iter()
-                .map(|tls| (tls.side().name(), tls.expires_at()))
+                .map(|tls| (tls.side().name(), tls.expiry().at))
                 .collect(),
         }
     }

@@ -23,10 +23,11 @@ pub async fn watch(certificates: Certificates, logger: Logger) {
         drop(spawn_blocking(move || reloaded.iter().for_each(|tls| tls.refresh())).await);
         if warned_at.is_none_or(|warned_at| warned_at.elapsed() > WARN_EVERY) {
             for tls in certificates.iter() {
-                let left = tls.expires_at() - seconds_since_1970();
+                let expiry = tls.expiry();
+                let left = expiry.at - seconds_since_1970();
                 if left < api::limits::CERTIFICATE_EXPIRY_MARGIN_SECONDS {
                     warn!(logger, "a certificate expires soon: replace its files, which are reloaded automatically";
-                        "side" => tls.side().name(), "hours_left" => left / 3600);
+                        "side" => tls.side().name(), "subject" => expiry.subject, "hours_left" => left / 3600);
                     warned_at = Some(Instant::now());
                 }
             }

@@ -102,7 +102,11 @@ fn wrong_clock_old_certificate_and_few_descriptors_are_problems() {
     cluster.member_mut(1).skew_clock(-360 * 86_400);
     cluster.restart_ready(1);
     await_verdict(&cluster, "ahead of the clock of m1", "BAD");
-    await_verdict(&cluster, "certificate of m1 for its client port expires in", "BAD");
+    await_verdict(
+        &cluster,
+        "certificate of m1 for its client port, or its CA, expires in",
+        "BAD",
+    );
 
     let _idle: Vec<_> = (0..200)
         .map(|_| std::net::TcpStream::connect(cluster.address(0)).unwrap())
