@@ -14,7 +14,7 @@ use std::{
     net::TcpStream,
     path::Path,
     sync::{
-        Arc,
+        Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -22,7 +22,9 @@ use std::{
 
 use dipper_client::{Client, Tls};
 use proto::tls::{Trust, VERSIONS, certificates, client_config, key, provider, server_name};
-use rustls::{ClientConfig, ClientConnection, StreamOwned};
+use rustls::{
+    ClientConfig, ClientConnection, SignatureScheme, StreamOwned, client::ResolvesClientCert, sign::CertifiedKey,
+};
 use testkit::{
     Cluster, Kind,
     ca::{Authority, Certified, replace},
@@ -452,6 +454,90 @@ fn certificates_are_renewed_and_revoked_without_breaking_watches() {
         }
     });
     println!("{} puts, none failed", load.finish());
+}
+
+/// A client's certificate that is looked up for each handshake, as in etcd's client.
+#[derive(Debug)]
+struct Reloaded(Mutex<Arc<dyn ResolvesClientCert>>);
+
+impl ResolvesClientCert for Reloaded {
+    fn resolve(&self, issuers: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
+        self.0.lock().unwrap().resolve(issuers, schemes)
+    }
+
+    fn has_certs(&self) -> bool {
+        true
+    }
+}
+
+#[test]
+fn removal_of_a_ca_closes_its_connections_and_fails_no_request() {
+    let directory = tempfile::tempdir().unwrap();
+    let [old, new, third] = ["old", "new", "third"].map(|name| Authority::new(directory.path(), name));
+    let (all, trusted) = (
+        old.pem() + &new.pem() + &third.pem(),
+        directory.path().join("trusted.pem"),
+    );
+    fs::write(&trusted, &all).unwrap();
+    let own = [10, 11, 12].map(|serial| old.certify("member", serial));
+    let mut cluster = Cluster::prepare_dipper(3, &[]);
+    for (i, own) in own.iter().enumerate() {
+        let member = cluster.member_mut(i);
+        member.arguments.extend(flags(own, &trusted));
+        for argument in &mut member.arguments {
+            *argument = https(argument);
+        }
+        member.spawn();
+    }
+    let urls = [0, 1, 2].map(|i| https(cluster.client_url(i)));
+    let (former, renewed) = (old.certify("user", 1), new.certify("user", 2));
+    let resolver = |own| config_of(&all, Some(own)).client_auth_cert_resolver;
+    let reloaded = Arc::new(Reloaded(Mutex::new(resolver(&former))));
+    let mut config = config_of(&all, None);
+    config.client_auth_cert_resolver = reloaded.clone();
+    let terms = Tls::from_rustls(config);
+    for url in &urls {
+        await_answer(url, &terms);
+    }
+    let clients = [0, 1, 2].map(|i| client(&urls[i..=i], Some(terms.clone())));
+    let loads = clients.clone().map(|client| Load::start(client, "load"));
+    let mut watcher = block_on(async { clients[0].watch("a").await }).unwrap();
+    let [mut kept, mut closed] = [&renewed, &former].map(|own| connect(&urls[0], &all, own));
+    for stream in [&mut kept, &mut closed] {
+        let request = "POST /v3/watch HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 33\r\n\r\n";
+        write!(stream, r#"{request}{{"create_request":{{"key":"YQ=="}}}}"#).unwrap();
+        read_until(stream, "created").unwrap();
+    }
+
+    for (own, ca) in own.iter().zip([&new, &new, &third]) {
+        own.become_like(&ca.certify("member", 20));
+    }
+    *reloaded.0.lock().unwrap() = resolver(&renewed);
+    let wait = Wait::up_to(Duration::from_mins(1));
+    let without_old = new.pem() + &third.pem();
+    wait.until("the members present their new certificates", || {
+        let is_renewed = |url: &String| knock(url, Some((&without_old, Some(&renewed)))).is_ok();
+        urls.iter().all(is_renewed)
+    });
+    replace(&trusted, without_old.as_bytes());
+    // The stream ends with an error message, before its connection is cut.
+    read_until(&mut closed, "server stopped").unwrap();
+    wait.until("a connection between peers is cut", || {
+        (0..3).any(|i| cluster.member(i).log_text().contains("CA is no longer trusted"))
+    });
+    std::thread::sleep(READ_AGAIN);
+    block_on(async { clients[1].put("a", "secret").await }).unwrap();
+    read_until(&mut kept, "events").unwrap();
+    assert!(read_until(&mut closed, "events").is_err());
+    assert_eq!(block_on(watcher.next()).unwrap().unwrap().events.len(), 1);
+    for load in loads {
+        assert!(load.finish() > 0);
+    }
+
+    replace(&trusted, new.pem().as_bytes());
+    wait.until("the peer of a removed CA loses its leader", || {
+        block_on(async { clients[2].status().await }).is_ok_and(|status| status.leader == 0)
+    });
 }
 
 #[test]

@@ -227,6 +227,8 @@ pub const ADDRESS_LOOKUPS_MAX: usize = 64;
 /// Remaining validity, in seconds, below which a self-signed certificate is regenerated and any other certificate
 /// causes a warning.
 pub const CERTIFICATE_EXPIRY_MARGIN_SECONDS: i64 = 30 * 24 * 3600;
+/// Time for which a connection stays open after its CA is removed. It outlasts the default timeout of a request.
+pub const DISTRUSTED_CONNECTION_GRACE: Duration = Duration::from_secs(10);
 /// Time limit for the rest of HTTP/1.1 headers, or of HTTP/2's preface, after their first byte.
 pub const REQUEST_HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Idle time before the first TCP keepalive probe.

@@ -28,7 +28,7 @@ use std::{
 use bytes::Bytes;
 use host::resources::memory::MemoryBudget;
 use proto::Error;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SetOnce, watch};
 
 pub(crate) use self::memory::Use;
 use self::memory::{Account, Owner, Pools};
@@ -82,6 +82,8 @@ pub struct Slot {
     purpose: AtomicU8,
     state: Mutex<State>,
     evicted: watch::Sender<bool>,
+    /// Set once the connection's streams must end, because its certificate is no longer trusted.
+    pub(crate) distrusted: SetOnce<()>,
 }
 
 struct State {
@@ -182,6 +184,7 @@ impl Connections {
                 searched_at: None,
             }),
             evicted: watch::Sender::new(false),
+            distrusted: SetOnce::new(),
         }
     }
 

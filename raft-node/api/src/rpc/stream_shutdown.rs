@@ -1,11 +1,11 @@
-//! Detects when the server must close a stream: the member is shutting down, it steers the stream's client away, or
-//! the client requires a leader and the member has been without one for too long. In all cases clients resume on another
-//! member.
+//! Detects when the server must close a stream: the member is shutting down, it steers the stream's client away, it
+//! no longer trusts the client's CA, or the client requires a leader and the member has been without one for too long. In
+//! all cases clients resume on another connection.
 
 use super::{call::Context, table::Rpc};
 use crate::member::Member;
 use proto::Error;
-use std::{future::pending, pin::Pin, time::Duration};
+use std::{future::pending, pin::Pin, sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
@@ -62,15 +62,20 @@ impl StreamShutdown {
     }
 }
 
-/// Returns a future that resolves when the connection's steering ends a stream of `rpc`.
+/// Returns a future that resolves when the connection's steering, or the removal of its CA, ends a stream of `rpc`.
 pub(crate) fn evicted<M>(context: &Context<M>, rpc: Rpc, requires_leader: bool) -> Signal {
     // An operator's view of this member's requests has no reason to move.
     let steering = context.steering.as_ref().filter(|_| rpc != Rpc::Top);
     let evicted = steering.map(|steering| steering.stream_ends(context.library, rpc, requires_leader));
+    let connection = Arc::clone(&context.connection);
     Box::pin(async move {
+        let distrusted = connection.distrusted.wait();
         match evicted {
-            Some(evicted) => evicted.await,
-            None => pending().await,
+            Some(evicted) => tokio::select! {
+                () = evicted => {}
+                &() = distrusted => {}
+            },
+            None => *distrusted.await,
         }
     })
 }

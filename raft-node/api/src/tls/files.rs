@@ -3,10 +3,8 @@
 use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt as _, path::Path, sync::Arc};
 
 use host::data_dir::CertificateFiles;
-use proto::tls::{Identity, Trust, certificates, client_config, key, provider, shown, verifier};
-use rustls::{
-    ClientConfig, ServerConfig, crypto::CryptoProvider, pki_types::CertificateDer, server::NoServerSessionStorage,
-};
+use proto::tls::{Identity, Trust, Verifier, certificates, client_config, key, provider, shown, verifier};
+use rustls::{ClientConfig, ServerConfig, crypto::CryptoProvider, server::NoServerSessionStorage};
 use slog::Logger;
 use x509_parser::{parse_x509_crl, pem::parse_x509_pem};
 
@@ -21,6 +19,10 @@ use super::{
 pub struct Files {
     pub server: Arc<ServerConfig>,
     pub client: Arc<ClientConfig>,
+    /// Checks chains against the trusted CA file, if there is one.
+    pub verifier: Option<Arc<Verifier>>,
+    /// Whether that applies to outgoing connections too.
+    pub verifies_servers: bool,
     /// Serial numbers of revoked certificates.
     pub revoked: BTreeSet<Vec<u8>>,
     /// Expiry time of the certificate that the member presents to incoming connections, in Unix seconds.
@@ -84,9 +86,14 @@ impl Files {
             Side::Clients => client_config(Arc::clone(&provider), &settings.versions, &Trust::Anyone, None)?,
             Side::Peers => client_config(Arc::clone(&provider), &settings.versions, &trust, Some(outgoing))?,
         };
+        let verifier = trusted_cas
+            .map(|cas| verifier(&Trust::Signed(cas), &provider))
+            .transpose()?;
         Ok(Self {
-            server: Arc::new(server_config(settings, &provider, own, trusted_cas)?),
+            server: Arc::new(server_config(settings, &provider, own, verifier.clone())?),
             client: Arc::new(client),
+            verifier,
+            verifies_servers: matches!(trust, Trust::Signed(_)),
             revoked: match &settings.revoked {
                 Some(file) => read(file, revoked)?,
                 None => BTreeSet::new(),
@@ -101,14 +108,14 @@ fn server_config(
     settings: &TlsSettings,
     provider: &Arc<CryptoProvider>,
     identity: Identity,
-    trusted_cas: Option<Vec<CertificateDer<'static>>>,
+    verifier: Option<Arc<Verifier>>,
 ) -> Result<ServerConfig, String> {
     let builder = ServerConfig::builder_with_provider(Arc::clone(provider));
     let builder = builder
         .with_protocol_versions(&settings.versions)
         .map_err(|error| error.to_string())?;
-    let builder = match trusted_cas {
-        Some(trusted_cas) => builder.with_client_cert_verifier(verifier(&Trust::Signed(trusted_cas), provider)?),
+    let builder = match verifier {
+        Some(verifier) => builder.with_client_cert_verifier(verifier),
         None => builder.with_no_client_auth(),
     };
     let mut config = builder.with_cert_resolver(shown(identity, provider)?);

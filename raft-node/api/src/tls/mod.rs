@@ -6,8 +6,8 @@
 //!   dialled  -> Tls::connect --> handshake thread
 //! ```
 //! Certificates, keys, CAs and revocation lists are reloaded when their files change. Existing connections stay open,
-//! unless their certificate is revoked. If the new files are invalid, the error is logged and the previous ones stay in
-//! use until the files are fixed.
+//! unless their certificate is revoked or its CA is removed. If the new files are invalid, the error is logged and the
+//! previous ones stay in use until the files are fixed.
 //!
 //! The flags are parsed in `config::tls`. User permissions are checked elsewhere.
 //!
@@ -17,7 +17,7 @@
 //!   handshakes    the handshake thread
 //!   certificate   parses the identity in a certificate
 //!   expiry        finds the first certificate of a chain to expire
-//!   revocation    closes the connections of revoked certificates
+//!   revocation    closes the connections of revoked certificates and of removed CAs
 //!   address       checks a peer's source address against its certificate
 //! ```
 
@@ -43,7 +43,10 @@ use proto::{
     stream::{Duplex, Moving, Stream, Tcp},
     tls::server_name,
 };
-use rustls::{ClientConnection, StreamOwned, SupportedProtocolVersion, pki_types::CertificateDer};
+use rustls::{
+    ClientConnection, StreamOwned, SupportedProtocolVersion,
+    pki_types::{CertificateDer, ServerName},
+};
 use slog::{Logger, info, warn};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
@@ -58,6 +61,7 @@ pub use self::{
     expiry::Expiry,
     files::is_supported_suite,
     handshakes::Handshakes,
+    revocation::Presented,
 };
 use crate::limits;
 
@@ -129,7 +133,7 @@ pub struct Tls {
     stamps: Mutex<Vec<Stamp>>,
     handshakes: Arc<Handshakes>,
     lookups: Lookups,
-    /// Empty unless there is a revocation list.
+    /// Empty unless there is a revocation list or a trusted CA file.
     certified: Certified,
     audit_log: OnceLock<Arc<AuditLog>>,
     /// The files of a self-signed certificate. They are unknown until the member has opened its data directory.
@@ -144,6 +148,8 @@ pub struct Accepted {
     pub user: Option<Bytes>,
     /// Whether the connection is plaintext instead of TLS.
     pub is_plain: bool,
+    /// The client's certificates, if the member may stop trusting them.
+    pub presented: Option<Arc<Presented>>,
 }
 
 impl Accepted {
@@ -153,6 +159,7 @@ impl Accepted {
             stream,
             user: None,
             is_plain: true,
+            presented: None,
         }
     }
 }
@@ -280,8 +287,10 @@ impl Tls {
         self.files.load().expiry.clone()
     }
 
-    /// Reloads the files if they have changed, and renews a self-signed certificate that expires soon.
+    /// Reloads the files if they have changed, and renews a self-signed certificate that expires soon. Call it periodically,
+    /// because it also closes the connections of a removed CA.
     pub fn refresh(&self) {
+        self.certified.close_overdue();
         let stamps = files::stamps(&self.settings);
         let mut known = self.stamps.lock().unwrap_or_else(PoisonError::into_inner);
         let seconds_left = self.files.load().own_expires_at - seconds_since_1970();
@@ -293,12 +302,18 @@ impl Tls {
         let side = self.settings.side.name();
         match Files::read(&self.settings, self.stored.get(), &self.logger) {
             Ok(files) => {
-                self.files.store(Arc::new(files));
+                let files = Arc::new(files);
+                self.files.store(Arc::clone(&files));
                 info!(self.logger, "TLS files have changed: new connections use them"; "side" => side);
-                let closed = self.certified.close(&self.files.load().revoked);
+                let closed = self.certified.close_revoked(&files.revoked);
                 if closed > 0 {
                     warn!(self.logger, "closed the connections of revoked certificates";
                         "side" => side, "connections" => closed);
+                }
+                let distrusted = self.certified.distrust(&files);
+                if distrusted > 0 {
+                    warn!(self.logger, "closing the connections of a CA that is no longer trusted";
+                        "side" => side, "connections" => distrusted);
                 }
             }
             Err(why) => {
@@ -317,9 +332,11 @@ impl Tls {
                 let stream = Stream::from(stream).leave()?;
                 return Ok(Accepted::plain(stream));
             }
-            let acceptor = TlsAcceptor::from(Arc::clone(&tls.files.load().server));
+            let files = tls.files.load_full();
+            let acceptor = TlsAcceptor::from(Arc::clone(&files.server));
             let mut stream = Stream::tls(acceptor.accept(Tcp::from(stream)).await?);
-            let certificate = tls.authorize_until_revoked(&mut stream)?;
+            let presented = tls.track(&mut stream, None, &files)?;
+            let certificate = tls.authorize(stream.certificates())?;
             if let Some(certificate) = &certificate
                 && tls.settings.checks_address
             {
@@ -337,6 +354,7 @@ impl Tls {
                 stream,
                 user,
                 is_plain: false,
+                presented,
             })
         });
         accepted.await.inspect_err(|error| {
@@ -357,10 +375,14 @@ impl Tls {
             stream.into_std()?,
         );
         let connected = self.handshakes.run(async move {
-            let connector = TlsConnector::from(Arc::clone(&tls.files.load().client));
-            let stream = connector.connect(name, TcpStream::from_std(stream)?.into()).await?;
+            let files = tls.files.load_full();
+            let connector = TlsConnector::from(Arc::clone(&files.client));
+            let stream = connector
+                .connect(name.clone(), TcpStream::from_std(stream)?.into())
+                .await?;
             let mut stream = Stream::tls(stream);
-            tls.authorize_until_revoked(&mut stream)?;
+            tls.track(&mut stream, Some(name), &files)?;
+            tls.authorize(stream.certificates())?;
             stream.leave()
         });
         connected.await?.enter()
@@ -377,14 +399,26 @@ impl Tls {
         Ok(Box::new(StreamOwned::new(session, stream)))
     }
 
-    /// Authorizes the other side of `stream`, and closes the stream if its certificate is revoked later.
-    fn authorize_until_revoked(&self, stream: &mut Stream) -> io::Result<Option<Certificate>> {
-        // Add the stream first, so that a concurrent reload either finds it or precedes the check.
-        if self.settings.revoked.is_some() {
-            let chain = read_chain(stream.certificates())?;
-            self.certified.add(stream, &chain);
+    /// Closes `stream` if its certificate is later revoked, or its CA is removed. The handshake has used the files `used`,
+    /// and has dialled `server` unless it was accepted.
+    ///
+    /// This must precede [`Self::authorize`], so that a concurrent reload either finds the stream or precedes the checks.
+    fn track(
+        &self,
+        stream: &mut Stream,
+        server: Option<ServerName<'static>>,
+        used: &Arc<Files>,
+    ) -> io::Result<Option<Arc<Presented>>> {
+        if self.settings.revoked.is_none() && !self.requires_certificate() {
+            return Ok(None);
         }
-        self.authorize(stream.certificates())
+        let chain = read_chain(stream.certificates())?;
+        let presented = self.certified.add(stream, &chain, server);
+        let files = self.files.load();
+        if !Arc::ptr_eq(&files, used) && !presented.is_trusted_by(&files) {
+            return Err(refused(revocation::DISTRUSTED));
+        }
+        Ok(Some(presented))
     }
 
     /// Checks a verified certificate chain against the revocation list and the allowed names or hosts, and returns the

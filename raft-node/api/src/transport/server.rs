@@ -14,12 +14,12 @@ use super::{
     serving,
 };
 use crate::{
-    connections::Connections,
+    connections::{Connections, Slot},
     lifecycle::{self, Lifecycle},
     limits::{ACCEPT_PAUSE, CONNECTIONS_WAITING_MAX},
     member::Admin,
     rpc::{admission::Admission, audit::Via, call::Context, counters::RpcCounters},
-    tls::{Accepted, Acceptor, Listener},
+    tls::{Accepted, Acceptor, Listener, Presented},
     web::origin_checks::Web,
 };
 use bytes::Bytes;
@@ -187,7 +187,8 @@ async fn work<M: Admin>(
             deadline = &mut stop => break deadline,
             Some((accepted, permit)) = waiting.recv() => {
                 let Ok(connection) = Connection::new(accepted.stream, permit, open.watcher()) else { continue };
-                let (tls, stop) = ((accepted.user, accepted.is_plain), shutdown_requested(stopping.clone()));
+                let tls = (accepted.user, accepted.is_plain);
+                let stop = must_close(connection.slot(), accepted.presented, stopping.clone());
                 tokio::spawn(serving::serve(connection, tls, router.clone(), stop));
             }
         }
@@ -198,6 +199,20 @@ async fn work<M: Admin>(
         () = tokio::time::sleep_until(deadline.into()) => {}
     }
     Ok(())
+}
+
+/// Resolves when the connection in `slot` must close gracefully: on shutdown, or once its certificate's CA is removed.
+async fn must_close(slot: Arc<Slot>, presented: Option<Arc<Presented>>, stopping: watch::Receiver<StopAt>) {
+    let Some(presented) = presented else {
+        shutdown_requested(stopping).await;
+        return;
+    };
+    tokio::select! {
+        _ = shutdown_requested(stopping) => {}
+        () = presented.distrusted() => {
+            let _ = slot.distrusted.set(());
+        }
+    }
 }
 
 /// Waits for a shutdown request and returns its deadline.

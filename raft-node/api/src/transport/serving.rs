@@ -1,4 +1,5 @@
-//! Runs one connection from its admission to its graceful close, which a shutdown or `lifecycle::steering` starts.
+//! Runs one connection from its admission to its graceful close, which a shutdown, the removal of its CA or
+//! `lifecycle::steering` starts.
 
 use std::{future::pending, pin::pin, sync::Arc};
 
@@ -23,7 +24,7 @@ use crate::{
 };
 
 /// Serves `connection` until it closes or is evicted. `user` is the name from the client certificate, if any. `stop` resolves when
-/// the server shuts down.
+/// the server shuts down, or stops trusting that certificate.
 pub(super) async fn serve<M: Admin>(
     connection: Connection,
     tls: (Option<Bytes>, bool),
