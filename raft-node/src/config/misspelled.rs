@@ -1,14 +1,17 @@
-//! Refuses a setting without effect that was meant for a flag whose default loses or exposes data.
+//! Refuses a setting without effect that was meant for one of Dipper's own flags, or for an access control of etcd.
 //!
-//! Other unknown variables and keys only cause a warning, as in etcd, because Kubernetes and other charts inject many.
+//! Other unknown variables and keys only cause a warning, as in etcd, because Kubernetes and installers inject many.
 
 use host::{Cause, StartError};
 use strsim::damerau_levenshtein as edits;
 
-use super::{LogNote, flag_values::Values, given::variable, table::FLAGS};
+use super::{LogNote, backup::GUARDED, flag_values::Values, given::variable, table::FLAGS};
 
-/// The flags that protect nothing while they are unset, each with the consequence.
-const PROTECTIVE: &[(&str, &str)] = &[
+const ANY_CERTIFICATE: &str = "every certificate of the CA would be accepted";
+const REVOKED_CERTIFICATES: &str = "revoked certificates would be accepted";
+
+/// etcd's access controls, and those of Dipper's flags whose absence needs an explanation, each with the consequence.
+const OUTCOMES: &[(&str, &str)] = &[
     ("backup-to", "no archive would be written"),
     ("backup-interval", "no scheduled backup would be written"),
     ("audit-log", "no request would be audited"),
@@ -17,43 +20,69 @@ const PROTECTIVE: &[(&str, &str)] = &[
         "a new cluster would have no authentication",
     ),
     ("join-secret-file", "members would need no secret to join"),
+    ("hold-cluster-version", "an upgrade could not be rolled back"),
+    ("await-restore", "a new cluster would serve an empty store"),
     ("trusted-ca-file", "clients would need no certificate"),
     ("peer-trusted-ca-file", "peers would need no certificate"),
-    (
-        "client-cert-allowed-cn",
-        "every certificate of the CA would be accepted",
-    ),
-    (
-        "client-cert-allowed-hostname",
-        "every certificate of the CA would be accepted",
-    ),
-    ("peer-cert-allowed-cn", "every certificate of the CA would be accepted"),
-    (
-        "peer-cert-allowed-hostname",
-        "every certificate of the CA would be accepted",
-    ),
+    ("client-cert-auth", "certificates would name no user"),
+    ("peer-client-cert-auth", "peers might need no certificate"),
+    ("client-crl-file", REVOKED_CERTIFICATES),
+    ("peer-crl-file", REVOKED_CERTIFICATES),
+    ("client-cert-allowed-cn", ANY_CERTIFICATE),
+    ("client-cert-allowed-hostname", ANY_CERTIFICATE),
+    ("peer-cert-allowed-cn", ANY_CERTIFICATE),
+    ("peer-cert-allowed-hostname", ANY_CERTIFICATE),
+    ("host-whitelist", "every host name would be accepted"),
 ];
+
+/// The flags that mean nothing without another, each with that one. Backup scripts have variables of the same names.
+const DEPENDENT: [(&str, &str); 2] = [("backup-dir", "backup-interval"), ("backup-retention", "backup-to")];
 
 /// Length up to which 2 edits turn a word into an unrelated one, as `to` into `id`.
 const SHORT_WORD_BYTES: usize = 4;
+/// Words of installers' variables that are 1 edit from a flag's word, as in `ETCD_PEER_URL` and `ETCD_PEER_CRT_FILE`.
+const OTHER_WORDS: [&str; 3] = ["crt", "ctl", "url"];
 
-/// Fails if a setting without effect resembles a protective flag that is unset.
+/// Fails if a setting without effect resembles a checked flag that is unset.
 pub fn check(values: &Values, notes: &[LogNote]) -> Result<(), StartError> {
-    let mut unset = PROTECTIVE.iter().filter(|(flag, _)| !values.get(flag).given);
-    unset.try_for_each(|(flag, outcome)| refuse_unused(notes, flag, outcome))
+    let is_set = |flag: &str| values.get(flag).given;
+    let is_idle = |flag: &str| DEPENDENT.iter().any(|(own, other)| *own == flag && !is_set(other));
+    // The `backup` module checks the guarded flags, on a member that writes backups.
+    let mut unset = checked_flags().filter(|flag| !is_set(flag) && !is_idle(flag) && !GUARDED.contains(flag));
+    unset.try_for_each(|flag| {
+        let unexplained = || format!("--{flag} would keep its default");
+        refuse_unused(notes, flag, &outcome(flag).map_or_else(unexplained, str::to_owned))
+    })
+}
+
+fn checked_flags() -> impl Iterator<Item = &'static str> {
+    let checked = FLAGS
+        .iter()
+        .filter(|flag| flag.is_own() || outcome(flag.name).is_some());
+    checked.map(|flag| flag.name)
+}
+
+fn outcome(flag: &str) -> Option<&'static str> {
+    OUTCOMES
+        .iter()
+        .find(|(name, _)| *name == flag)
+        .map(|(_, outcome)| *outcome)
 }
 
 /// Returns whether a variable without the prefix `ETCD_` sets nothing, but may have been meant to.
 pub fn has_wrong_prefix(variable: &str) -> bool {
     let name = variable.to_ascii_uppercase();
-    let is_protective = |name: &str| PROTECTIVE.iter().any(|(flag, _)| resembles(name, flag));
+    let is_checked = |name: &str| checked_flags().any(|flag| resembles(name, flag));
     let flag = as_flag(variable);
-    (name.starts_with("ETCD_") || name.starts_with("DIPPER_")) && (flag.starts_with("backup") || is_protective(&flag))
+    (name.starts_with("ETCD_") || name.starts_with("DIPPER_")) && (flag.starts_with("backup") || is_checked(&flag))
 }
 
 /// Fails if a setting without effect resembles `flag`.
 pub fn refuse_unused(notes: &[LogNote], flag: &str, outcome: &str) -> Result<(), StartError> {
-    let is_meant = |name: &str| !is_service_link(name) && resembles(&as_flag(name), flag);
+    let is_meant = |name: &str| {
+        let is_in_section = || in_section(name).any(|name| resembles(&name, flag));
+        !is_service_link(name) && (resembles(&as_flag(name), flag) || is_in_section())
+    };
     // Deployments of etcd may rely on the configuration file overriding etcd's flags.
     let is_own = FLAGS.iter().any(|known| known.name == flag && known.is_own());
     let problem = |note: &LogNote| match note {
@@ -98,17 +127,24 @@ fn resembles(name: &str, flag: &str) -> bool {
             let has_verb = name.contains("keep") || name.contains("kep");
             (name.contains("backup") && has_verb) || edits(name, flag) <= 1
         }
+        // A single word is close to too many others.
+        _ if !flag.contains('-') => {
+            name.get(..1) == flag.get(..1) && name.len() <= 2 * flag.len() && edits(name, flag) <= 1
+        }
+        // Without its last word, this is a flag of etcd.
+        "initial-cluster-file" => is_misspelling(name, flag),
         _ => is_misspelling(name, flag) || is_misspelling(without_path_word(name), without_path_word(flag)),
     }
 }
 
 fn is_misspelling(name: &str, flag: &str) -> bool {
     // Comparing takes time and memory for each letter.
-    if name.len() > 2 * flag.len() {
+    if name.len() > 2 * flag.len() || name.split('-').any(|word| OTHER_WORDS.contains(&word)) {
         return false;
     }
-    let is_other_word = last_word(flag).len() <= SHORT_WORD_BYTES && edits(last_word(name), last_word(flag)) > 1;
-    let edits_max = if is_other_word { 1 } else { 2 };
+    let mut words = name.rsplit('-').zip(flag.rsplit('-'));
+    let has_other_word = words.any(|(typed, word)| word.len() <= SHORT_WORD_BYTES && edits(typed, word) > 1);
+    let edits_max = if has_other_word { 1 } else { 2 };
     edits(name, flag) <= edits_max
 }
 
@@ -117,8 +153,12 @@ fn without_path_word(name: &str) -> &str {
     stem.unwrap_or(name)
 }
 
-fn last_word(name: &str) -> &str {
-    name.rsplit('-').next().unwrap_or(name)
+/// Returns the flags that a key of a TLS section may stand for, as `allowed-cn` does for `peer-cert-allowed-cn`.
+fn in_section(key: &str) -> impl Iterator<Item = String> {
+    let key = key.to_ascii_lowercase().replace('_', "-");
+    let parts = key.split_once("-transport-security.");
+    let flags = parts.map(|(side, key)| [format!("{side}-{key}"), format!("{side}-cert-{key}")]);
+    flags.into_iter().flatten()
 }
 
 /// Rewrites a variable, a flag or a key of the configuration file in the spelling of a flag.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use archive::{KeyKind, KeyPair};
-use raft_node::config::{Config, LogNote, Parsed};
+use raft_node::config::{Config, FLAGS, LogNote, Parsed};
 
 /// Parses settings separated by `; `. Each is a variable, a flag, or a line of a configuration file. `KEY` is a public
 /// key, and `DIR` a directory.
@@ -99,10 +99,48 @@ fn misspelled_protective_settings_are_refused() {
         ("peer-transport-security:;   trusted_ca_file: /a", "peers would need no"),
         ("client-transport-security:;   trusted-ca: /a", "clients would need no"),
         ("ETCD_PEER_CERT_ALLOWED_CNS=a", "every certificate"),
+        ("peer-transport-security:;   alowed-cn: a", "every certificate"),
+        ("ETCD_HOLD_CLUSTER_VERSON=true", "could not be rolled back"),
+        ("name: a; --hold-cluster-version", "is ignored because"),
+        ("ETCD_AWAIT_RESTOR=true", "an empty store"),
+        ("ETCD_CLIENT_CLR_FILE=/a", "revoked certificates"),
+        ("ETCD_PEER_CRL=/a", "revoked certificates"),
+        (
+            "client-transport-security:;   crl-file: /a",
+            "Set client-crl-file at the top",
+        ),
+        ("ETCD_CLIENT_CERT_AUHT=true", "name no user"),
+        ("ETCD_HOST_WHITE_LIST=a", "every host name"),
+        ("DIPPER_ZONE=a", "--zone would keep its default"),
     ] {
         let error = parse(mistake).expect_err(mistake);
         assert!(error.contains(message), "{mistake}: {error}");
         assert!(!error.contains("hunter2"), "{error}");
+    }
+}
+
+#[test]
+fn every_own_flag_is_refused_with_a_doubled_letter_and_no_flag_of_etcd_is_taken_for_one() {
+    let variable = |flag: &str| format!("ETCD_{}", flag.to_uppercase().replace('-', "_"));
+    for flag in FLAGS.iter().filter(|flag| flag.name != "config-file") {
+        let name = variable(flag.name);
+        if !flag.is_own() {
+            parse(&format!("name: a; {name}=1")).expect(&name);
+            continue;
+        }
+        let base = match flag.name {
+            "backup-retention" | "backup-recipients" | "backup-recipients-file" => "--backup-to=DIR",
+            "backup-keep" => "--backup-interval=1h; --backup-dir=DIR",
+            // Its absence is an error of its own.
+            "backup-dir" => continue,
+            _ => "--name=a",
+        };
+        let misspelled = format!("{name}{}", &name[name.len() - 1..]);
+        let error = parse(&format!("{base}; {misspelled}=1")).expect_err(&misspelled);
+        assert!(
+            error.contains(&format!("{misspelled}: the variable is unknown")),
+            "{error}"
+        );
     }
 }
 
@@ -123,6 +161,8 @@ fn variables_of_kubernetes_and_other_programs_are_accepted() {
         "DIPPER",
         "DIPPER_BACKUP",
         "DIPPER_HEADLESS",
+        "DIPPER_CONSOLE",
+        "ETCD_ZONE",
     ];
     let injected = services
         .map(|service| links.map(|link| format!("{service}_{link}")))
@@ -132,6 +172,22 @@ fn variables_of_kubernetes_and_other_programs_are_accepted() {
         "ETCD_BACKUP_ID",
         "ETCD_BACKUP_TO_S3",
         "ETCD_CA_FILE",
+        "ETCD_CONF_FILE",
+        "ETCD_CERT",
+        "ETCD_PEER_CA_FILE",
+        "ETCD_PEER_CERT",
+        "ETCD_PEER_CRT_FILE",
+        "ETCD_PEER_URL",
+        "ETCD_CLIENT_URL",
+        "ETCD_CLIENT_URLS",
+        "ETCD_CLIENT_CA_FILE",
+        "ETCD_CLIENT_CERT_PATH",
+        "ETCD_CLIENT_SSL_FILE",
+        "ETCD_INITIAL_CLUSTER_SIZE",
+        "ETCD_HOME",
+        "ETCD_NODE",
+        "ETCD_DONE",
+        "ETCD_CONSUL",
     ];
     for name in injected.iter().map(String::as_str).chain(others) {
         for base in ["--name=a", "name: a", "--backup-interval=1h; --backup-dir=DIR"] {
@@ -140,6 +196,7 @@ fn variables_of_kubernetes_and_other_programs_are_accepted() {
     }
     // The flag is set, so the misspelled name does no harm.
     parse("--backup-to=DIR; ETCD_BACKUP_TOO=DIR").unwrap();
+    parse("name: a; ETCD_BACKUP_DIR=/a; ETCD_BACKUP_RETENTION=7").unwrap();
     // As in etcd, the configuration file overrides etcd's own variables.
     parse("name: a; ETCD_TRUSTED_CA_FILE=/a").unwrap();
 }
