@@ -42,27 +42,14 @@ spec:
       requests:
         cpu: 25m
         memory: 32Mi
-    # The directories also hold the keys of the CAs, so only these files are mounted.
+    # A mounted file would keep its old content when a renewal renames another over it. The directory also holds the keys of
+    # the CAs; to hide those, keep the guard's three files in a directory of their own.
     volumeMounts:
-    - name: ca
-      mountPath: /etc/kubernetes/pki/etcd/ca.crt
-      readOnly: true
-    - name: certificate
-      mountPath: /etc/kubernetes/pki/apiserver-etcd-client.crt
-      readOnly: true
-    - name: key
-      mountPath: /etc/kubernetes/pki/apiserver-etcd-client.key
+    - name: pki
+      mountPath: /etc/kubernetes/pki
       readOnly: true
   volumes:
-  - name: ca
+  - name: pki
     hostPath:
-      path: /etc/kubernetes/pki/etcd/ca.crt
-      type: File
-  - name: certificate
-    hostPath:
-      path: /etc/kubernetes/pki/apiserver-etcd-client.crt
-      type: File
-  - name: key
-    hostPath:
-      path: /etc/kubernetes/pki/apiserver-etcd-client.key
-      type: File
+      path: /etc/kubernetes/pki
+      type: Directory

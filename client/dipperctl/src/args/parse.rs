@@ -1,6 +1,9 @@
-//! Parses durations, integers and command lines with Go's syntax and error texts, as etcdctl does.
+//! Parses durations, integers, addresses and command lines with Go's syntax and error texts, as etcdctl does.
 
-use std::time::Duration;
+use std::{
+    net::{Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _},
+    time::Duration,
+};
 
 use crate::output::go_format::unquoted;
 
@@ -20,6 +23,34 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     let advice = "write a number and a unit, such as 500ms, 5s, 10m, 1h30m or 7d";
     let parsed = parsed.map_err(|_| format!("time: invalid duration {text:?}: {advice}"))?;
     Ok(parsed.min(DURATION_MAX))
+}
+
+/// An address to listen on.
+#[derive(Clone, Debug)]
+pub struct ListenAddress {
+    pub text: String,
+    /// The first of these that can be bound is used.
+    pub candidates: Vec<SocketAddr>,
+}
+
+/// Parses `HOST:PORT`, or `:PORT` for all interfaces. As in Go, a name's IPv4 addresses come first.
+pub fn listen_address(text: &str) -> Result<ListenAddress, String> {
+    let candidates = if let Some(Ok(port)) = text.strip_prefix(':').map(str::parse::<u16>) {
+        // An IPv6 socket also accepts IPv4, but the host may lack IPv6.
+        vec![
+            (Ipv6Addr::UNSPECIFIED, port).into(),
+            (Ipv4Addr::UNSPECIFIED, port).into(),
+        ]
+    } else {
+        let resolved = text.to_socket_addrs();
+        let mut resolved: Vec<_> = resolved
+            .map_err(|error| format!("{error}: write HOST:PORT or :PORT"))?
+            .collect();
+        resolved.sort_by_key(SocketAddr::is_ipv6);
+        resolved
+    };
+    let text = text.to_owned();
+    Ok(ListenAddress { text, candidates })
 }
 
 /// Parses the duration of a global flag. As in etcdctl, a negative one acts like 0.

@@ -75,7 +75,7 @@ fn guard_closes_only_the_connections_to_a_silent_member() {
     assert!(!bystanders.iter().any(is_cut), "{}", guard.log());
 
     let (_, page) = http_get(&metrics, "/metrics").unwrap();
-    for line in ["cuts_total 3", "closed_connections_total 4", "has_quorum 1"] {
+    for line in ["cuts_total 3", "closed_connections_total 4", "has_quorum 1", "gaps 0"] {
         assert!(
             page.contains(&format!("\ndipper_guard_{line}\n")),
             "{page}{}",
@@ -188,6 +188,61 @@ fn guard_without_the_capability_does_not_start() {
     let output = output.unwrap();
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     assert!(all_text(&output).contains("CAP_NET_ADMIN"), "{output:?}");
+}
+
+#[test]
+#[ignore = "make test-faults: needs mount and network namespaces"]
+fn guard_of_a_single_member_exports_its_gap_on_any_form_of_address() {
+    if run_in_namespaces("guard_of_a_single_member_exports_its_gap_on_any_form_of_address") {
+        return;
+    }
+    fs::write("/etc/hosts", "::1 localhost\n127.0.0.1 localhost\n").unwrap();
+    let mut cluster = Cluster::prepare_dipper(1, &[]);
+    cluster.start_all();
+    for host in ["", "localhost"] {
+        let port = Port::reserve();
+        let listen = port.address().replace("127.0.0.1", host);
+        let _guard = Guard::start(
+            &cluster,
+            &["--endpoints", cluster.client_url(0), "--listen-metrics", &listen],
+        );
+        let (_, page) = http_get(&port.address(), "/metrics").unwrap();
+        assert!(page.contains("\ndipper_guard_gaps 1\n"), "{listen}: {page}");
+    }
+}
+
+#[test]
+fn unit_restarts_a_guard_whose_certificate_is_missing() {
+    let directory = tempfile::tempdir().unwrap();
+    let (port, missing) = (Port::reserve(), directory.path().join("ca.crt"));
+    let endpoint = format!("--endpoints=https://{}", port.address());
+    let output = Command::new(DIPPERCTL)
+        .args(["guard", &endpoint, "--cacert", text(&missing)])
+        .output();
+    let code = output.unwrap().status.code().unwrap();
+    let unit = include_str!("../../../../deploy/dipper-guard.service");
+    assert!(code != 0 && unit.contains("\nRestart=on-failure\n"), "{code}");
+    let last_codes = unit
+        .lines()
+        .filter_map(|line| line.strip_prefix("RestartPreventExitStatus="));
+    assert!(
+        !last_codes
+            .flat_map(str::split_whitespace)
+            .any(|last| last == code.to_string())
+    );
+}
+
+#[test]
+fn pod_mounts_a_directory_above_each_certificate() {
+    let pod = include_str!("../../../../deploy/kubernetes/dipper-guard.yaml");
+    let values = |prefix| pod.lines().filter_map(move |line| line.trim().strip_prefix(prefix));
+    for flag in ["- --cacert=", "- --cert=", "- --key="] {
+        let directory = Path::new(values(flag).next().unwrap()).parent().unwrap();
+        assert!(
+            values("mountPath: ").any(|mount| directory.starts_with(mount)),
+            "{flag}"
+        );
+    }
 }
 
 struct Guard {

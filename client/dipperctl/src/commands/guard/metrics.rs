@@ -1,15 +1,19 @@
 //! The guard's metrics, and the server of `--listen-metrics`.
 
-use std::{future::pending, net::SocketAddr};
+use std::future::pending;
 
 use axum::{Router, routing::get};
 use tokio::{net::TcpListener, sync::watch};
 
-use crate::failure::{Exit, Failure};
+use crate::{
+    args::parse::ListenAddress,
+    failure::{Exit, Failure},
+};
 
 #[derive(Debug, Default)]
 pub struct Metrics {
     pub has_quorum: bool,
+    pub gaps: u64,
     cuts: u64,
     closed_connections: u64,
 }
@@ -34,6 +38,12 @@ impl Metrics {
                 "Whether a quorum responds to the guard. Otherwise it cuts nothing.",
             ),
             metric(
+                "gaps",
+                "gauge",
+                self.gaps,
+                "Members and endpoints that are not guarded, plus 1 if the cluster has too few voters for a cut.",
+            ),
+            metric(
                 "cuts_total",
                 "counter",
                 self.cuts,
@@ -51,12 +61,15 @@ impl Metrics {
 }
 
 /// Serves `/metrics` on `address`, if there is one. Returns only if that fails.
-pub async fn serve(address: Option<SocketAddr>, metrics: watch::Receiver<Metrics>) -> Failure {
+pub async fn serve(address: Option<ListenAddress>, metrics: watch::Receiver<Metrics>) -> Failure {
     if let Some(address) = address {
         let router = Router::new().route("/metrics", get(move || std::future::ready(metrics.borrow().page())));
-        let served = async { axum::serve(TcpListener::bind(address).await?, router).await };
+        let served = async { axum::serve(TcpListener::bind(&address.candidates[..]).await?, router).await };
         if let Err(error) = served.await {
-            let text = format!("cannot serve metrics on {address}: {error}. Change --listen-metrics");
+            let text = format!(
+                "cannot serve metrics on {}: {error}. Change --listen-metrics",
+                address.text
+            );
             return Failure::new(Exit::Io, text);
         }
     }

@@ -30,7 +30,10 @@ use self::{
     targets::{MemberList, Target, Targets},
 };
 use crate::{
-    args::{global::Global, parse},
+    args::{
+        global::Global,
+        parse::{self, ListenAddress},
+    },
     failure::Failure,
     output::{print_note, timestamp},
     support::interrupts::Interrupts,
@@ -49,9 +52,9 @@ pub struct Guard {
     /// Time for which a member must be silent, while a quorum of the others responds
     #[arg(long, default_value = "750ms", value_parser = parse::duration)]
     timeout: Duration,
-    /// Serve /metrics on this address, such as 127.0.0.1:2382
-    #[arg(long, value_name = "ADDRESS")]
-    listen_metrics: Option<SocketAddr>,
+    /// Serve /metrics on this address, such as 127.0.0.1:2382, or :2382 for all interfaces
+    #[arg(long, value_name = "ADDRESS", value_parser = parse::listen_address)]
+    listen_metrics: Option<ListenAddress>,
 }
 
 impl Guard {
@@ -146,6 +149,7 @@ impl Monitor {
     }
 
     fn set_targets(&mut self, targets: Targets) {
+        self.metrics.send_modify(|metrics| metrics.gaps = targets.gaps as u64);
         let owners = targets
             .by_address
             .iter()

@@ -49,6 +49,8 @@ impl fmt::Display for Target {
 pub struct Targets {
     pub voters: usize,
     pub by_address: BTreeMap<SocketAddr, Target>,
+    /// Number of reasons why some connections would not be cut.
+    pub gaps: usize,
 }
 
 /// The addresses of each URL.
@@ -94,9 +96,15 @@ impl<'a> MemberList<'a> {
             }
         }
         let voters = self.members.iter().filter(|member| !member.is_learner).count();
-        let targets = Targets { voters, by_address };
+        let mut targets = Targets {
+            voters,
+            by_address,
+            gaps: 0,
+        };
         if voters > 0 {
-            notes.extend(self.gaps(&targets));
+            let gaps = self.gaps(&targets);
+            targets.gaps = gaps.len();
+            notes.extend(gaps);
         }
         (targets, notes)
     }
