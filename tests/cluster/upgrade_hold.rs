@@ -151,6 +151,7 @@ fn single_member_holds_its_new_cluster_until_the_flag_is_removed() {
         &dipperctl(&cluster, &["doctor"]),
         "on m0 keeps a rollback to 0.7.0 possible",
     );
+    assert!(cluster.metric(0, "dipper_cluster_version_supported") > cluster.metric(0, "dipper_cluster_version"));
 
     cluster.member_mut(0).arguments.retain(|flag| flag != HOLD);
     restart_with(&mut cluster, 0, programs::dipper());

@@ -426,6 +426,11 @@ fn store(page: &mut Page, store: &StoreMetrics, member_id: u64) {
         "Cluster version. It increases once all members run a release that supports the next version.",
         store.cluster_version,
     );
+    page.gauge(
+        "dipper_cluster_version_supported",
+        "Newest cluster version that the member's release supports.",
+        proto::CLUSTER_VERSION,
+    );
 }
 
 fn watch(page: &mut Page, watches: &WatchMetrics) {
