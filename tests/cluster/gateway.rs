@@ -563,6 +563,30 @@ fn gateway_enforces_cors_and_host_whitelist() {
 }
 
 #[test]
+fn refused_origins_and_hosts_are_logged_and_counted() {
+    let mut cluster = Server::Dipper.start(&[]);
+    for (limit, host, refused) in [
+        ("origins", "localhost", "http://app.example"),
+        ("hosts", "app.example", "app.example"),
+    ] {
+        let headers = format!("Host: {host}\r\nOrigin: http://app.example\r\n");
+        ask(
+            cluster.client_url(0),
+            "POST",
+            "/v3/kv/range",
+            &headers,
+            r#"{"key":"YQ=="}"#,
+            1,
+        );
+        let series = format!("dipper_limit_refusals_total{{limit=\"{limit}\"}}");
+        assert_eq!(cluster.metric(0, &series) as u64, 1);
+        cluster
+            .member_mut(0)
+            .await_log(&format!("\"refused\":\"{refused}\""), 3 * PATIENCE);
+    }
+}
+
+#[test]
 fn web_page_cannot_write_by_default() {
     let requests = [
         // The host, the origin, and the status by default.
@@ -586,6 +610,33 @@ fn web_page_cannot_write_by_default() {
             200,
         ),
         ("upstream", "https://proxy.example\r\nSec-Fetch-Site: same-origin", 200),
+        // Proxies without TLS, to which browsers send no `Sec-Fetch-Site`.
+        ("10.0.0.1:80", "http://10.0.0.1", 200),
+        (
+            "upstream",
+            "http://10.0.0.1:8080\r\nX-Forwarded-Host: 10.0.0.1:8080, inner",
+            200,
+        ),
+        ("10.0.0.1", "http://10.0.0.1:8080\r\nX-Forwarded-Port: 8080", 200),
+        ("upstream", "http://site.example\r\nX-Forwarded-Host: 10.0.0.1", 403),
+        // These pages may belong to another program on the proxy's host.
+        ("10.0.0.1", "http://10.0.0.1:8080", 403),
+        (
+            "upstream",
+            "http://10.0.0.1\r\nX-Forwarded-Host: 10.0.0.1\r\nX-Forwarded-Port: 8080",
+            403,
+        ),
+        // DNS rebinding, to the proxy or with its header.
+        (
+            "127.0.0.1:2379",
+            "http://site.example\r\nX-Forwarded-Host: site.example",
+            421,
+        ),
+        (
+            "site.example",
+            "http://site.example\r\nX-Forwarded-Host: localhost",
+            421,
+        ),
     ];
     for flags in [&[][..], &["--cors=*"]] {
         let cluster = Server::Dipper.start(flags);

@@ -15,8 +15,19 @@ const LOG_EVERY: Duration = Duration::from_secs(10);
 const BUDGET: &str = "raise --memory-budget, or the memory limit that it follows from";
 const FIXED: &str = "the limit is fixed: find the busiest clients with dipperctl top, and reduce their request rate";
 
-/// The number of refusals and the time of the last one, for each limit that has been reached.
-pub type Refusals = BTreeMap<Limit, (u64, Instant)>;
+/// Length at which a refused origin or host is cut in the log.
+const REFUSED_CHARS_MAX: usize = 256;
+
+/// The refusals of each limit that has been reached.
+pub type Refusals = BTreeMap<Limit, Refused>;
+
+#[derive(Clone)]
+pub struct Refused {
+    pub count: u64,
+    pub last_at: Instant,
+    /// The origin or host of the last refusal, if the limit is on those.
+    last_name: Option<String>,
+}
 
 static REFUSALS: Mutex<Refusals> = Mutex::new(BTreeMap::new());
 static REFUSED: Notify = Notify::const_new();
@@ -63,8 +74,10 @@ impl Limit {
         "tls_handshakes",
         "the limit is fixed: spread out new connections, or find the host that stalls its handshakes",
     );
+    pub const ORIGINS: Self = Self::new("origins", "if the origin is your own application's, add it to --cors");
+    pub const HOSTS: Self = Self::new("hosts", "if the host name is your own, add it to --host-whitelist");
     /// The limits that have no [`LimitUse`], because they apply to each request, connection, listener, user or queue.
-    pub const WITHOUT_USE: [Self; 9] = [
+    pub const WITHOUT_USE: [Self; 11] = [
         Self::REQUEST_SIZE,
         Self::RESPONSE_SIZE,
         Self::DISK_READS,
@@ -74,6 +87,8 @@ impl Limit {
         Self::HTTP2_FRAMES,
         Self::METRICS_CONNECTIONS,
         Self::TLS_HANDSHAKES,
+        Self::ORIGINS,
+        Self::HOSTS,
     ];
 
     const fn new(name: &'static str, fix: &'static str) -> Self {
@@ -82,9 +97,22 @@ impl Limit {
 
     /// Records that this limit has refused a request, has timed out a wait or has closed a connection.
     pub fn record(self) {
+        self.count(None);
+    }
+
+    /// Records that this limit has refused the origin or host `name`.
+    pub(crate) fn record_name(self, name: &str) {
+        self.count(Some(name.chars().take(REFUSED_CHARS_MAX).collect()));
+    }
+
+    fn count(self, last_name: Option<String>) {
         let mut refusals = REFUSALS.lock().expect("a panic aborts");
-        let count = refusals.get(&self).map_or(0, |(count, _)| *count);
-        refusals.insert(self, (count + 1, Instant::now()));
+        let refused = Refused {
+            count: refusals.get(&self).map_or(0, |refused| refused.count) + 1,
+            last_at: Instant::now(),
+            last_name,
+        };
+        refusals.insert(self, refused);
         REFUSED.notify_one();
     }
 
@@ -116,9 +144,10 @@ pub async fn log_refusals(logger: Logger) {
     let mut logged = BTreeMap::new();
     loop {
         REFUSED.notified().await;
-        for (limit, (count, _)) in refusals() {
+        for (limit, Refused { count, last_name, .. }) in refusals() {
             let new = count - logged.insert(limit, count).unwrap_or(0);
             if new > 0 {
+                let logger = last_name.map_or_else(|| logger.clone(), |name| logger.new(slog::o!("refused" => name)));
                 warn!(logger, "a limit on clients was reached"; "limit" => limit.name, "refusals" => new, "fix" => limit.fix);
             }
         }

@@ -17,14 +17,14 @@ pub(super) fn render(page: &mut Page, uses: &[LimitUse]) {
     let help = "Number of requests refused, waits timed out and connections closed at a limit.";
     let mut family = page.family("dipper_limit_refusals_total", "counter", help);
     for limit in uses.iter().map(|(limit, ..)| limit).chain(&Limit::WITHOUT_USE) {
-        let count = refusals.get(limit).map_or(0, |(count, _)| *count);
+        let count = refusals.get(limit).map_or(0, |refused| refused.count);
         family.series(&[("limit", limit.name)], count);
     }
     if !refusals.is_empty() {
         let help = "Time since the last refusal at a limit.";
         let mut family = page.family("dipper_limit_refusal_age_seconds", "gauge", help);
-        for (limit, (_, at)) in refusals {
-            family.series(&[("limit", limit.name)], at.elapsed().as_secs());
+        for (limit, refused) in refusals {
+            family.series(&[("limit", limit.name)], refused.last_at.elapsed().as_secs());
         }
     }
 }

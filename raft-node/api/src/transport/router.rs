@@ -121,7 +121,9 @@ impl<M: Admin> RequestRouter<M> {
 
     /// Handles a non-gRPC request.
     async fn handle_http(mut self, request: http::Request<Incoming>) -> HttpResponse {
-        if let Some(refusal) = self.web.reject_unlisted_host(&request).filter(|_| self.is_plain) {
+        if self.is_plain
+            && let Some(refusal) = self.web.reject_unlisted_host(&request)
+        {
             return refusal;
         }
         if self.web.has_console && console::matches(request.uri().path()) {
@@ -143,9 +145,8 @@ impl<M: Admin> RequestRouter<M> {
         if let Some(refusal) = self.web.reject_cross_origin(&request) {
             return refusal;
         }
-        if self.is_plain
-            && self.web.may_be_rebound(&request)
-            && let Some(refusal) = console::reject_unknown_host(&self.context, &request, &self.web)
+        if let Some(host) = self.web.rebindable_host(&request, self.is_plain)
+            && let Some(refusal) = console::reject_unknown_host(&self.context, host, &self.web)
         {
             return refusal;
         }

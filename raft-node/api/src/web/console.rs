@@ -21,7 +21,7 @@ use tonic::{
 
 use super::{
     cluster_label, gateway,
-    origin_checks::{PLAIN, Web, page},
+    origin_checks::{PLAIN, Web, host, page},
 };
 use crate::{
     member::{Admin, Member},
@@ -165,7 +165,10 @@ pub(crate) async fn reply<M: Admin>(
     (web, is_plain): (&Web, bool),
     bytes_max: usize,
 ) -> HttpResponse {
-    let mut reply = match reject_unknown_host(&context, &request, web).filter(|_| is_plain) {
+    let mut reply = match is_plain
+        .then(|| reject_unknown_host(&context, host(&request), web))
+        .flatten()
+    {
         Some(refusal) => refusal,
         None => route(context, request, web, bytes_max).await,
     };
@@ -176,15 +179,11 @@ pub(crate) async fn reply<M: Admin>(
 }
 
 /// Rejects a request for a host name under which the cluster is not known.
-pub(crate) fn reject_unknown_host<M: Member, B>(
-    context: &Context<M>,
-    request: &http::Request<B>,
-    web: &Web,
-) -> Option<HttpResponse> {
+pub(crate) fn reject_unknown_host<M: Member>(context: &Context<M>, host: &str, web: &Web) -> Option<HttpResponse> {
     let view = context.member.view();
     let members = &view.membership().members;
     let urls = members.iter().flat_map(|member| &member.client_urls);
-    web.reject_unknown_host(request, urls.map(String::as_str))
+    web.reject_unknown_host(host, urls.map(String::as_str))
 }
 
 async fn route<M: Admin>(

@@ -4,10 +4,16 @@
 //! Keys are reachable only by POST or WebSocket, for which a browser always names the page in `Origin`. A page of another
 //! site must be in `--cors`. A page that claims the member's own origin may have got it by DNS rebinding, so without TLS
 //! its host must be known.
+//!
+//! A proxy that rewrites `Host` may name the original in `X-Forwarded-Host` and `X-Forwarded-Port`. A page of another site
+//! cannot send those, because they need a preflight, but one that has used DNS rebinding can. Their host must thus be known too.
 
 use std::net::IpAddr;
 
-use crate::rpc::response_body::{HttpResponse, ResponseBody};
+use crate::{
+    client_limits::Limit,
+    rpc::response_body::{HttpResponse, ResponseBody},
+};
 use tonic::{
     body::Body,
     codegen::http::{self, HeaderName, HeaderValue, StatusCode, header},
@@ -60,10 +66,11 @@ impl Web {
         if self.hosts.is_empty() || self.hosts.iter().any(|host| host == ANY) {
             return None;
         }
-        let host = host(request).unwrap_or_default();
+        let host = host(request);
         if self.hosts.iter().any(|known| known.eq_ignore_ascii_case(host)) {
             return None;
         }
+        Limit::HOSTS.record_name(host);
         let text = format!(
             "Host {host:?} is not allowed. Add it to --host-whitelist, or connect with TLS.\n\
              This check protects against DNS rebinding.\n"
@@ -71,15 +78,14 @@ impl Web {
         Some(reply(StatusCode::MISDIRECTED_REQUEST, text))
     }
 
-    /// Rejects a request whose host name is unknown. Known hosts are IP addresses, `localhost`, the names in
+    /// Rejects a request for an unknown `host`. Known hosts are IP addresses, `localhost`, the names in
     /// `--host-whitelist`, and the hosts in `urls`. The `*` wildcard is ignored here, because any site can point its
     /// own DNS name at this member.
-    pub(crate) fn reject_unknown_host<'a, B>(
+    pub(crate) fn reject_unknown_host<'a>(
         &self,
-        request: &http::Request<B>,
+        host: &str,
         mut urls: impl Iterator<Item = &'a str>,
     ) -> Option<HttpResponse> {
-        let host = host(request).unwrap_or_default();
         let is_same = |known: &str| known.eq_ignore_ascii_case(host);
         let is_ip_or_localhost = is_same("localhost") || host.parse::<IpAddr>().is_ok();
         let is_listed = || self.hosts.iter().any(|known| is_same(known));
@@ -88,6 +94,7 @@ impl Web {
         if is_ip_or_localhost || is_listed() || is_advertised() {
             return None;
         }
+        Limit::HOSTS.record_name(host);
         let text = format!(
             "Without TLS, the console and requests with an Origin may use only IP addresses, localhost, and names in \
              --advertise-client-urls and --host-whitelist. Host {host:?} is not allowed.\n\
@@ -102,21 +109,27 @@ impl Web {
     pub(crate) fn reject_cross_origin<B>(&self, request: &http::Request<B>) -> Option<HttpResponse> {
         let origin = self.unlisted_origin(request)?;
         let has_effect = !request.method().is_safe() || request.headers().contains_key(header::UPGRADE);
-        // Behind a proxy that rewrites the host, only the browser knows that the origin is the same.
-        let is_own = is_addressed_to(request, origin) || is_same_origin(request);
+        // Behind a proxy that rewrites the host, the browser or the proxy must say that the origin is the same.
+        let is_own = is_addressed_to(request, origin) || is_same_origin(request) || is_forwarded_from(request, origin);
         if is_own || (!has_effect && !self.origins.is_empty()) {
             return None;
         }
+        Limit::ORIGINS.record_name(&String::from_utf8_lossy(origin.as_bytes()));
         let text = format!("Requests from origin {origin:?} are not allowed. Add it to --cors.\n");
         Some(reply(StatusCode::FORBIDDEN, text))
     }
 
-    /// Returns whether a plaintext request may come from a page that has pointed its own name at this member. A page
-    /// that reaches it through a TLS proxy cannot, because the browser has checked the proxy's certificate.
-    pub(crate) fn may_be_rebound<B>(&self, request: &http::Request<B>) -> bool {
-        let is_proxied = |origin: &HeaderValue| origin.as_bytes().starts_with(b"https://") && is_same_origin(request);
-        self.unlisted_origin(request)
-            .is_some_and(|origin| is_addressed_to(request, origin) && !is_proxied(origin))
+    /// Returns the host of the request's page, if that may have pointed its own name at this member or its proxy. A page
+    /// that uses TLS cannot, because the browser has checked the certificate. `is_plain` describes the last hop.
+    pub(crate) fn rebindable_host<'a, B>(&self, request: &'a http::Request<B>, is_plain: bool) -> Option<&'a str> {
+        let origin = self.unlisted_origin(request)?;
+        let may_be_rebound = if is_addressed_to(request, origin) {
+            is_plain && !(origin.as_bytes().starts_with(b"https://") && is_same_origin(request))
+        } else {
+            !is_same_origin(request) && is_forwarded_from(request, origin)
+        };
+        let (_, site) = origin.to_str().ok()?.split_once("://")?;
+        may_be_rebound.then(|| split_port(site).0)
     }
 
     /// Returns the request's origin, if it has one that `--cors` does not list.
@@ -177,8 +190,25 @@ pub(crate) fn page(status: StatusCode, kind: &'static str, content: impl Into<ax
 
 /// Returns whether the request is addressed to the host and port of `origin`.
 fn is_addressed_to<B>(request: &http::Request<B>, origin: &HeaderValue) -> bool {
-    let site = origin.to_str().ok().and_then(|origin| origin.split_once("://"));
-    site.is_some_and(|(_, site)| authority(request) == Some(site))
+    authority(request).is_some_and(|authority| is_site_of(origin, split_port(authority)))
+}
+
+/// Returns whether a proxy reports that the request was addressed to the host and port of `origin`.
+fn is_forwarded_from<B>(request: &http::Request<B>, origin: &HeaderValue) -> bool {
+    // Each further proxy appends a value.
+    let first = |name| Some(request.headers().get(name)?.to_str().ok()?.split(',').next()?.trim());
+    let forwarded = first("x-forwarded-host").or_else(|| authority(request)).map(split_port);
+    forwarded.is_some_and(|(host, port)| is_site_of(origin, (host, port.or_else(|| first("x-forwarded-port")))))
+}
+
+/// Returns whether `origin` has this host and port. A missing port is the default one of the origin's scheme.
+fn is_site_of(origin: &HeaderValue, (host, port): (&str, Option<&str>)) -> bool {
+    let Some((scheme, site)) = origin.to_str().ok().and_then(|origin| origin.split_once("://")) else {
+        return false;
+    };
+    let (own_host, own_port) = split_port(site);
+    let default = if scheme == "https" { "443" } else { "80" };
+    own_host.eq_ignore_ascii_case(host) && own_port.unwrap_or(default) == port.unwrap_or(default)
 }
 
 /// Returns whether the browser reports that the page and the request's target have the same origin.
@@ -194,12 +224,15 @@ fn authority<B>(request: &http::Request<B>) -> Option<&str> {
 }
 
 /// Returns the host name that the request is addressed to, without the port.
-fn host<B>(request: &http::Request<B>) -> Option<&str> {
-    let host = authority(request)?;
-    let without_port = host
-        .rsplit_once(':')
-        .filter(|(name, _)| !name.contains(':') || name.ends_with(']'));
-    Some(without_port.map_or(host, |(name, _)| name).trim_matches(['[', ']']))
+pub(crate) fn host<B>(request: &http::Request<B>) -> &str {
+    split_port(authority(request).unwrap_or_default()).0
+}
+
+fn split_port(authority: &str) -> (&str, Option<&str>) {
+    let parts = authority.rsplit_once(':');
+    let parts = parts.filter(|(host, _)| !host.contains(':') || host.ends_with(']'));
+    let (host, port) = parts.map_or((authority, None), |(host, port)| (host, Some(port)));
+    (host.trim_matches(['[', ']']), port)
 }
 
 /// Strips the scheme's default port. etcd requires a port in each `--cors` origin, but browsers omit the default.
@@ -262,7 +295,7 @@ mod tests {
             ("a.example.bad", false),
             ("", false),
         ] {
-            let refusal = web.reject_unknown_host(&request_with(header::HOST, host), urls.into_iter());
+            let refusal = web.reject_unknown_host(super::host(&request_with(header::HOST, host)), urls.into_iter());
             assert_eq!(refusal.is_none(), is_served, "{host}");
         }
     }
