@@ -71,14 +71,16 @@ impl Address {
         }
     }
 
-    /// Returns the name that the member's certificate must match. For a Unix socket this is the socket's file name, as
-    /// in etcd.
+    /// Returns the name that the member's certificate must match. For a Unix socket this is the socket's file name
+    /// without a port, as in etcd.
     pub fn host(&self) -> String {
-        let file = self.socket.as_deref().and_then(Path::file_name);
-        match file {
-            Some(name) => name.to_string_lossy().into_owned(),
-            None => self.authority.host().trim_matches(['[', ']']).to_owned(),
-        }
+        let host_of = |authority: &Authority| authority.host().trim_matches(['[', ']']).to_owned();
+        let Some(name) = self.socket.as_deref().and_then(Path::file_name) else {
+            return host_of(&self.authority);
+        };
+        let name = name.to_string_lossy();
+        let with_port = name.parse().ok().filter(|name: &Authority| name.port().is_some());
+        with_port.as_ref().map_or_else(|| name.to_string(), host_of)
     }
 
     /// Looks up the host. Only the resolver's own timeouts apply, because a lookup cannot be cancelled.

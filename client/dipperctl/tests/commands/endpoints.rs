@@ -13,7 +13,7 @@ use simple_dns::{
     CLASS, Name, Packet, RCODE, ResourceRecord,
     rdata::{RData, SRV},
 };
-use testkit::{Cluster, wait::Wait};
+use testkit::{Cluster, ca::Authority, wait::Wait};
 
 const DIPPERCTL: &str = env!("CARGO_BIN_EXE_dipperctl");
 /// Environment variable that is set when this test binary re-executes itself in a private network namespace.
@@ -71,6 +71,25 @@ fn dipperctl_connects_over_unix_sockets() {
     let all = ["--insecure-skip-tls-verify", "endpoint", "health", "--cluster"];
     let healthy = member.run("unix:DIR/s", &all);
     assert_eq!(text(&healthy.stdout).matches("is healthy").count(), 2, "{healthy:?}");
+}
+
+#[test]
+fn certificate_must_match_the_file_name_of_a_socket_without_its_port() {
+    let directory = tempfile::tempdir().unwrap();
+    let ca = Authority::new(directory.path(), "ca");
+    let own = ca.certify("member", 1);
+    let certificate = format!("--cert-file={}", own.certificate.display());
+    let key = format!("--key-file={}", own.key.display());
+    let urls = "unix://DIR/s,unixs://DIR/localhost:2379,unixs://DIR/other:2379";
+    let member = Member::start(urls, &[&certificate, &key]);
+    let put = [&format!("--cacert={}", ca.file().display()), "put", "a", "1"];
+    let served = member.run("unixs://DIR/localhost:2379", &put);
+    assert_eq!(text(&served.stdout), "OK", "{served:?}");
+    let refused = member.run("unixs://DIR/other:2379", &put);
+    assert!(
+        text(&refused.stderr).contains("not valid for name \"other\""),
+        "{refused:?}"
+    );
 }
 
 #[test]
