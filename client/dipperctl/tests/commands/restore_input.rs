@@ -65,6 +65,29 @@ async fn compressed_and_piped_snapshots_restore_the_same_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn commands_to_repeat_name_no_descriptor_of_a_pipe() {
+    let site = Site::start(1, &[]);
+    site.write(1, 10).await;
+    let (backup, key) = (site.save("backup.db"), site.path("key"));
+    dipperctl(&["snapshot", "keygen", &key]);
+    site.write(2, 10).await;
+    let script = r#""$0" --endpoints "$1" restore --yes --undo-dir "$2" <(cat "$3") --identity <(cat "$4")"#;
+    let arguments = [DIPPERCTL, &site.cluster.endpoints(), &site.path("undo"), &backup, &key];
+    let output = Command::new("bash")
+        .args(["-c", script])
+        .args(arguments)
+        .output()
+        .unwrap();
+    let text = all_text(&output);
+    assert!(
+        output.status.success() && text.contains(" --identity <(COMMAND)"),
+        "{text}"
+    );
+    let recorded = site.client.restores().await.unwrap().remove(0).source;
+    assert_eq!(recorded, "<(COMMAND) --identity <(COMMAND)");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn unusable_input_is_named() {
     let site = Site::start(1, &[]);
     let plain = fs::read(site.save("backup.db")).unwrap();

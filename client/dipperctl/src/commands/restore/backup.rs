@@ -150,7 +150,7 @@ impl Selection {
         let mut arguments = if self.is_standard_input() {
             "- --yes".to_owned()
         } else {
-            quoted_path(path)?
+            input_argument(path)?
         };
         arguments += &identity_arguments(&self.location)?;
         if self.skip_hash_check {
@@ -250,8 +250,20 @@ fn archive_arguments(location: &Location, reader: &Reader, moment: &str) -> Resu
 }
 
 pub fn identity_arguments(location: &Location) -> Result<String, Failure> {
-    let argument = |path: &PathBuf| Ok(format!(" --identity {}", quoted_path(path)?));
+    let argument = |path: &PathBuf| Ok(format!(" --identity {}", input_argument(path)?));
     location.identity.iter().map(argument).collect()
+}
+
+/// Returns the argument that names an input file again. A descriptor, as from a shell's `<(...)`, ends with this process, so
+/// it becomes a placeholder.
+fn input_argument(path: &Path) -> Result<String, Failure> {
+    if ["/dev/fd", "/dev/stdin", "/proc/self/fd"]
+        .iter()
+        .any(|prefix| path.starts_with(prefix))
+    {
+        return Ok("<(COMMAND)".to_owned());
+    }
+    quoted_path(path)
 }
 
 /// Returns `path` as an absolute one, quoted for a shell.
