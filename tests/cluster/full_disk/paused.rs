@@ -93,7 +93,7 @@ fn with_outgrown_member() -> (Cluster, Vec<SmallDisk>) {
 
 #[test]
 #[ignore = "make test-faults: needs root to mount a small disk"]
-fn member_without_state_or_leader_says_that_it_waits_for_a_leader() {
+fn member_without_state_refuses_status_and_says_that_it_waits_for_a_leader() {
     let (mut cluster, _disks) = with_outgrown_member();
     Wait::up_to(2 * ROOM_WITHIN).until("the member discards its state", || {
         cluster.member(2).log_text().contains(DISCARDS)
@@ -103,12 +103,16 @@ fn member_without_state_or_leader_says_that_it_waits_for_a_leader() {
     WAIT.until("the member has restarted", || {
         cluster.member(2).log_text().contains(HAS_DISCARDED)
     });
-    let status = WAIT.until_ok(|| cluster.rpc(2).status());
-    let names_leader = |error: &String| error.contains("paused until a leader sends it the data");
-    assert!(
-        !status.is_learner && status.errors.iter().any(names_leader),
-        "{status:?}"
-    );
+    // It cannot know whether these need a login.
+    WAIT.until_ok(|| cluster.http(2, "/livez"));
+    let status = ask(cluster.client_url(2), "POST", "/v3/maintenance/status", "", "{}", 1);
+    let members = cluster.http(2, doctor::MEMBERS_PAGE).unwrap();
+    for (code, text) in [(status.status, status.lines.concat()), members] {
+        assert!(
+            code == 503 && text.contains("paused until a leader sends it the data"),
+            "{code} {text}"
+        );
+    }
 
     cluster.restart(0);
     cluster.restart(1);

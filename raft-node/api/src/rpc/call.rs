@@ -276,6 +276,8 @@ impl<M: Member> Context<M> {
         };
         match self.member.role() {
             Role::Voter => {}
+            // The users, and whether a login is needed, are in the state that this member has discarded.
+            _ if self.member.is_paused_without_state() => return Err(self.member.pause_error()),
             _ if rpc.is_for_learners() || is_recovery_login() => {}
             // etcd's Go client gives up a watch after `NoLeader`.
             Role::Removed if rpc.has_response_stream() => return Err(Error::Stopped),
@@ -289,10 +291,6 @@ impl<M: Member> Context<M> {
             return Err(Error::NoLeader);
         }
         if self.member.awaits_root_user() {
-            // The user root is in the state that a paused member has discarded.
-            if self.member.is_paused_without_state() {
-                return Err(self.member.pause_error());
-            }
             return Err(AWAITS_ROOT_USER);
         }
         let view = self.member.view();

@@ -109,7 +109,7 @@ pub fn status<M: Member>(member: &M, _: StatusRequest) -> StatusResponse {
         raft_applied_index: applied_index,
         errors,
         db_size_in_use: size,
-        is_learner: member.is_learner() && !member.is_paused_without_state(),
+        is_learner: member.is_learner(),
         storage_version: proto::ETCD_CLUSTER_VERSION.to_owned(),
         db_size_quota: member.limits().quota_bytes.map_or(-1, |bytes| bytes as i64),
         downgrade_info: Some(DowngradeInfo::default()),
