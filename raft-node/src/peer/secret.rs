@@ -10,7 +10,7 @@
 //!   configured   agreed   admits   when
 //!   B            B        B        normally
 //!   B            A        A or B   the secret is being changed
-//!   B            none     any      the cluster is new, has skipped a release, or is leaving manual membership
+//!   B            none     any      the cluster has skipped a release, or is leaving manual membership
 //!   none         any      any      manual membership, or peer certificates instead of a secret
 //! ```
 

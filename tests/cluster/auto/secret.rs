@@ -56,6 +56,31 @@ fn peer_port_stays_closed_to_strangers_after_a_restart_without_a_quorum() {
 }
 
 #[test]
+fn restored_cluster_requires_the_secret_while_a_member_is_missing() {
+    let source = Cluster::start(Kind::Dipper, 1, &[]);
+    source.rpc(0).put(b"restored", b"v").unwrap();
+    let backup = source.directory().join("backup.db").display().to_string();
+    testkit::ctl::dipperctl(&["--endpoints", &source.endpoints(), "snapshot", "save", &backup]);
+    let mut fleet = Fleet::prepare(3, 3, &[]);
+    let list = fs::read_to_string(&fleet.list).unwrap().trim().replace('\n', ",");
+    let restore = ["snapshot", "restore", &backup, "--initial-cluster", &list];
+    fleet.cluster.restore_all(&programs::built("dipperctl"), &restore);
+    for i in 0..2 {
+        fleet.cluster.restart(i);
+        fleet.until("the peer port responds", |fleet| {
+            fleet.peer_status(i, "/version") == 200
+        });
+        assert_eq!(PAGES.map(|path| fleet.peer_status(i, path)), [403; 6]);
+    }
+    fleet.until("the two members serve", |fleet| fleet.rpc(0).serves());
+    fleet.cluster.kill(0);
+    fleet.cluster.restart_ready(0);
+    assert_eq!(fleet.peer_status(0, "/members"), 403);
+    fleet.cluster.restart(2);
+    fleet.await_whole(3);
+}
+
+#[test]
 fn rolling_restart_changes_the_secret_and_retires_the_old_one() {
     let mut fleet = Fleet::start(3, 3, &[]);
     fleet.await_peer_status(403);

@@ -170,6 +170,7 @@ pub fn prepare(config: &mut Config, logger: &Logger) -> Result<Prepared, StartEr
     if has_flag {
         force_new_cluster::spend(&opened.data_dir)?;
     }
+    agree_on_first_secret(config, &opened, &credentials.secret)?;
     clients.map_or(Ok(()), |tls| tls.keep_self_signed_in(&opened.data_dir.root))?;
     Ok(Prepared {
         clients: client_ports,
@@ -191,6 +192,18 @@ fn credentials(config: &Config, tls: Option<&Arc<Tls>>) -> Result<Credentials, S
         tls: tls.cloned(),
         secret: Arc::new(secret),
     })
+}
+
+/// Requires the configured join secret if the cluster is new or restored. None of its members can have an earlier one.
+fn agree_on_first_secret(config: &Config, opened: &Opened, secret: &JoinSecret) -> Result<(), StartError> {
+    // The term stays 0 until the first election. A member that joins has no state yet.
+    let has_never_run = opened.log.recovered().hard_state.term == 0 && !opened.store.is_empty();
+    let configured = secret.configured();
+    if has_never_run && configured.is_some() && secret.agreed() != configured {
+        config.auto_dir().update(|record| record.agreed_secret = configured)?;
+        secret.set_agreed(configured);
+    }
+    Ok(())
 }
 
 impl Prepared {
