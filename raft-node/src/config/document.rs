@@ -279,11 +279,16 @@ fn explained(text: &str, broken: SyntaxError) -> SyntaxError {
             return SyntaxError { line: before + 1, why };
         }
     }
-    if broken.why.starts_with("simple key expect") {
-        let why = "missing ': ' after a key, on this line or the previous one".to_owned();
-        return SyntaxError { why, ..broken };
-    }
-    broken
+    let why = match broken.why.as_str() {
+        why if why.starts_with("simple key expect") => "missing ': ' after a key, on this line or the previous one",
+        "found unprintable character" => "it has a control character, which YAML refuses even in a comment: delete it",
+        "invalid indentation in quoted scalar" => {
+            "a quote is not closed, or its value continues on a line that is not indented further than its key or dash"
+        }
+        _ => return broken,
+    };
+    let why = why.to_owned();
+    SyntaxError { why, ..broken }
 }
 
 #[cfg(test)]
@@ -342,6 +347,8 @@ mod tests {
             ("a:\n  b: 1\n\u{a0} c: 2\n", 3, "begins with a no-break space"),
             ("a: 1\nb: 'x\n", 2, "quote"),
             ("a: 1\nb 2\nc: 3\n", 3, "missing ': ' after a key"),
+            ("a: 1\nb: 2 # \u{1b}[0m\n", 2, "even in a comment"),
+            ("a:\n  - 'x\n  y'\n", 2, "not indented further"),
             ("a: &x [*x]\n", 1, "inside its own anchor"),
             ("a: &x 1\nc:\n  <<: *x\n", 3, "needs a map"),
             (
