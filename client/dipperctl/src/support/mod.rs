@@ -10,6 +10,7 @@ pub mod frontend;
 pub mod interrupts;
 pub mod member_clients;
 pub mod member_id;
+pub mod metrics_server;
 pub mod moved;
 pub mod obstacles;
 pub mod past;

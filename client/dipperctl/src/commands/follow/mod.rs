@@ -21,7 +21,7 @@ use self::{archived::Archived, suggestion::Suggestions};
 use crate::{
     args::{
         global::{Destination, Global},
-        parse::duration,
+        parse::{ListenAddress, duration, listen_address},
         prefixes::PrefixArgs,
         skipped::SkipArgs,
     },
@@ -57,8 +57,8 @@ pub struct Follow {
     #[arg(long, requires = "end")]
     force: bool,
     /// Serve /metrics and /health on this address, such as :2383
-    #[arg(long, value_name = "HOST:PORT")]
-    listen_metrics: Option<String>,
+    #[arg(long, value_name = "ADDRESS", value_parser = listen_address)]
+    listen_metrics: Option<ListenAddress>,
     #[command(flatten)]
     shared: SharedArgs,
 }
@@ -153,7 +153,7 @@ impl Follow {
                 &Suggestions::new(&command, &destination),
             ))
         };
-        service::run(self.listen_metrics.as_deref(), [global, &destination], follow).await
+        service::run(self.listen_metrics.clone(), [global, &destination], follow).await
     }
 }
 

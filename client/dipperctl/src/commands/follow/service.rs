@@ -1,18 +1,17 @@
 //! Runs `follow` as a service: with metrics, with new connections when a certificate changes, and until SIGTERM.
 
-use std::{fs, future::pending, time::Duration};
+use std::{fs, time::Duration};
 
 use tokio::{
-    net::TcpListener,
     signal::unix::{SignalKind, signal},
     time::sleep,
 };
 
 use crate::{
-    args::global::Global,
-    failure::{Exit, Failure},
+    args::{global::Global, parse::ListenAddress},
+    failure::Failure,
     output::print_note,
-    support::standby_health,
+    support::{metrics_server, standby_health},
 };
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
@@ -20,7 +19,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// Runs `follow` until it fails, and starts it again whenever the TLS files of `clusters` change. Its argument says whether
 /// it runs for the first time.
 pub async fn run(
-    listen_metrics: Option<&str>,
+    listen_metrics: Option<ListenAddress>,
     clusters: [&Global; 2],
     follow: impl AsyncFn(bool) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
@@ -38,7 +37,7 @@ pub async fn run(
     };
     tokio::select! {
         result = repeat => result,
-        failure = serve(listen_metrics) => Err(failure),
+        failure = metrics_server::serve(listen_metrics, standby_health::routes()) => Err(failure),
         _ = terminate.recv() => Ok(()),
     }
 }
@@ -59,17 +58,4 @@ async fn replaced(clusters: [&Global; 2], loaded: Vec<Option<Vec<u8>>>) {
         }
         previous = present;
     }
-}
-
-/// Serves the metrics and the health check on `address`, if there is one. Returns only if that fails.
-async fn serve(address: Option<&str>) -> Failure {
-    if let Some(address) = address {
-        let host = if address.starts_with(':') { "0.0.0.0" } else { "" };
-        let listener = TcpListener::bind(format!("{host}{address}"));
-        if let Err(error) = async { axum::serve(listener.await?, standby_health::routes()).await }.await {
-            let text = format!("cannot serve metrics on {address}: {error}. Change --listen-metrics");
-            return Failure::new(Exit::Io, text);
-        }
-    }
-    pending().await
 }

@@ -1,14 +1,9 @@
 //! The guard's metrics, and the server of `--listen-metrics`.
 
-use std::future::pending;
-
 use axum::{Router, routing::get};
-use tokio::{net::TcpListener, sync::watch};
+use tokio::sync::watch;
 
-use crate::{
-    args::parse::ListenAddress,
-    failure::{Exit, Failure},
-};
+use crate::{args::parse::ListenAddress, failure::Failure, support::metrics_server};
 
 #[derive(Debug, Default)]
 pub struct Metrics {
@@ -62,16 +57,6 @@ impl Metrics {
 
 /// Serves `/metrics` on `address`, if there is one. Returns only if that fails.
 pub async fn serve(address: Option<ListenAddress>, metrics: watch::Receiver<Metrics>) -> Failure {
-    if let Some(address) = address {
-        let router = Router::new().route("/metrics", get(move || std::future::ready(metrics.borrow().page())));
-        let served = async { axum::serve(TcpListener::bind(&address.candidates[..]).await?, router).await };
-        if let Err(error) = served.await {
-            let text = format!(
-                "cannot serve metrics on {}: {error}. Change --listen-metrics",
-                address.text
-            );
-            return Failure::new(Exit::Io, text);
-        }
-    }
-    pending().await
+    let page = move || std::future::ready(metrics.borrow().page());
+    metrics_server::serve(address, Router::new().route("/metrics", get(page))).await
 }
