@@ -236,7 +236,7 @@ async fn idle_client_is_pinged_until_it_stops_responding() {
 async fn close_at_a_limit_of_the_http_libraries_is_counted() {
     const CONTINUATION: u8 = 9;
     let served = Served::start();
-    let count = |limit| refusals().get(&limit).map_or(0, |(count, _)| *count);
+    let count = |limit| refusals().get(&limit).map_or(0, |refused| refused.count);
 
     let before = count(Limit::HTTP2_FRAMES);
     let mut client = Client::connect(&served).await;
