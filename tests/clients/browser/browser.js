@@ -44,7 +44,9 @@ class Tab {
         this.problems.push(message.text());
     });
     page.on("request", (request) => {
-      if (this.origin && new URL(request.url()).origin !== this.origin)
+      // The previous member's page keeps polling until the next one has replaced it.
+      const allowed = [this.origin, new URL(page.url()).origin];
+      if (this.origin && !allowed.includes(new URL(request.url()).origin))
         this.problems.push(`requested ${request.url()}`);
     });
   }
