@@ -10,6 +10,8 @@ const TOAST_MS = 6000;
 export const DISMISSED = "dismissed";
 
 let toastTimer;
+/** @type {MutationObserver | undefined} */
+let focusObserver;
 
 /**
  * Opens a modal dialog, which names the cluster and removes itself when it closes.
@@ -17,10 +19,42 @@ let toastTimer;
  */
 export function openDialog(title, ...content) {
   const dialog = element("dialog", { "aria-label": title }, element("h2", {}, title), clusterBadge(), content);
-  dialog.addEventListener("close", () => dialog.remove());
+  const opener = focusPath();
+  dialog.addEventListener("close", () => {
+    dialog.remove();
+    returnFocus(opener);
+  });
   document.body.append(dialog);
   dialog.showModal();
   return dialog;
+}
+
+/** Returns the focused element and its ancestors, innermost first. */
+function focusPath() {
+  const path = [];
+  for (let node = document.activeElement; node && node !== document.body; node = node.parentElement) path.push(node);
+  return path;
+}
+
+/**
+ * Unless an element has the focus, gives it to the first one of `path` that can take it, or else to the page's content.
+ * Does so again if that element disappears, as a row's button does with the refresh after its dialog.
+ * @type {(path: HTMLElement[]) => void}
+ */
+function returnFocus(path) {
+  const hasFocus = () => document.activeElement !== document.body && document.activeElement?.checkVisibility();
+  for (const node of [...path, document.querySelector("main")]) {
+    if (!hasFocus()) node.focus({ preventScroll: true });
+  }
+  const held = focusPath();
+  focusObserver?.disconnect();
+  if (held.length === 0) return;
+  focusObserver = new MutationObserver(() => {
+    if (hasFocus() && document.activeElement === held[0]) return;
+    focusObserver.disconnect();
+    if (!hasFocus() && !held[0].checkVisibility()) returnFocus(held);
+  });
+  focusObserver.observe(document.body, { childList: true, subtree: true });
 }
 
 /**
@@ -57,7 +91,11 @@ export function formDialog({ title, content, action, cancel = "Cancel", isDanger
           "div",
           { class: "actions" },
           cancelButton,
-          element("button", { class: isDangerous ? "primary danger" : "primary" }, action),
+          element(
+            "button",
+            { class: isDangerous ? "primary danger" : "primary", onclick: ignoreRepeat, onkeydown: ignoreRepeat },
+            action,
+          ),
         ),
       ),
     );
@@ -66,6 +104,15 @@ export function formDialog({ title, content, action, cancel = "Cancel", isDanger
     };
     dialog.addEventListener("close", () => resolve(false));
   });
+}
+
+/**
+ * Cancels the second click of a double click, and a held Enter. Either could confirm what the first attempt has just
+ * added to the dialog.
+ * @type {(event: MouseEvent | KeyboardEvent) => void}
+ */
+function ignoreRepeat(event) {
+  if (event.detail > 1 || (event.repeat && event.key === "Enter")) event.preventDefault();
 }
 
 /** Removes all dialogs and confirmations, and returns whether a dialog was open. */

@@ -215,24 +215,46 @@ function grantLease() {
   });
 }
 
-/** @type {(id: Int64) => Promise<void>} */
+/**
+ * A revocation cannot compare anything, so the lease is read again just before it. A key that a client attaches between
+ * those two requests is still deleted.
+ * @type {(id: Int64) => Promise<void>}
+ */
 async function revokeLease(id) {
-  const lease = await readLease(id);
-  if (!lease) throw new Error("This lease has already expired or been revoked.");
+  const readKeys = async () => {
+    const lease = await readLease(id);
+    if (!lease) throw new Error("This lease has already expired or been revoked.");
+    return lease.keys;
+  };
+  const content = element("div", { class: "stack" });
+  let shown;
+  const show = (keys) => {
+    shown = new Set(keys);
+    replace(
+      content,
+      element("p", {}, `Revoking lease ${formatId(id)} deletes ${plural(keys.length, "key")}.`),
+      keySample(keys, keys.length),
+      element("p", {}, "A client that renews this lease loses it, with any lock or leadership that it holds."),
+      keys.length > 0 && restoreHint("them", " They do not get this lease back."),
+    );
+  };
+  const refuseNewKeys = async () => {
+    const keys = await readKeys();
+    const added = keys.filter((key) => !shown.has(key));
+    if (added.length === 0) return;
+    // The new keys come first, so that the sample has them.
+    show([...added, ...keys.filter((key) => shown.has(key))]);
+    const gained = plural(added.length, "key");
+    throw new Error(`The lease was not revoked, because it has gained ${gained}. Check the list, and confirm again.`);
+  };
+  show(await readKeys());
   await formDialog({
     title: "Revoke lease?",
-    content: element(
-      "div",
-      { class: "stack" },
-      element("p", {}, `Revoking lease ${formatId(id)} deletes ${plural(lease.keys.length, "key")}.`),
-      keySample(lease.keys, lease.keys.length),
-      element("p", {}, "A client that renews this lease loses it, with any lock or leadership that it holds."),
-      lease.keys.length > 0 && restoreHint("them", " They do not get this lease back."),
-    ),
+    content,
     action: "Revoke",
     isDangerous: true,
     async submit() {
-      await write(`${SERVICE}/LeaseRevoke`, { ID: id });
+      await write(`${SERVICE}/LeaseRevoke`, { ID: id }, refuseNewKeys);
       toast(`Revoked lease ${formatId(id)}.`);
     },
   });

@@ -4,7 +4,7 @@
 const assert = require("node:assert/strict");
 const axe = require("axe-core");
 const { PHONE } = require("../browser.js");
-const { base64, prefixRange } = require("../member.js");
+const { base64, prefixRange, until } = require("../member.js");
 
 const KEY = "/config/a-service-with-a-rather-long-name/settings-for-the-production-environment";
 
@@ -35,6 +35,42 @@ exports.valueIsAFewKeystrokesAway = async ({ tab, page, start }) => {
   await tab.see("Saved in revision");
   await member.expect("d/k88", "new value 88");
   await tabTo(tab.value, 7);
+};
+
+exports.focusStaysInThePageAfterADialog = async ({ tab, page, start }) => {
+  const member = await start();
+  for (const ID of [1, 2, 3]) await member.call("lease/grant", { ID, TTL: 3600 });
+  for (const key of ["d/a", "d/b"]) await member.put(key, "");
+  await member.enableAuth();
+  const seeFocus = (locator) =>
+    until(`${locator} has the focus`, () => locator.evaluate((node) => document.activeElement === node));
+  const [main, leases] = [page.getByRole("main"), page.getByRole("group", { name: "Leases" })];
+  const revoke = (id) => tab.button("Revoke", page.locator(`tr[data-id="${id}"]`));
+  await tab.open(member, "#leases");
+  await tab.logIn("root");
+  await seeFocus(main);
+
+  await revoke(1).click();
+  await tab.confirm("Cancel");
+  await seeFocus(revoke(1));
+  // The button disappears after its dialog, or while that is open.
+  await revoke(1).click();
+  await tab.confirm("Revoke");
+  await seeFocus(leases);
+  await revoke(2).click();
+  await tab.dialog.waitFor();
+  await member.call("lease/revoke", { ID: 2 });
+  await page.locator('tr[data-id="2"]').waitFor({ state: "detached" });
+  await tab.confirm("Cancel");
+  await seeFocus(leases);
+  await member.call("lease/revoke", { ID: 3 });
+  await seeFocus(main);
+
+  await tab.open(member, "#keys/d/a");
+  await tab.press("Delete");
+  await tab.confirm("Delete");
+  await tab.seeList(["b"]);
+  await page.locator("main:focus-within").waitFor();
 };
 
 exports.valueIsOnTheFirstScreenOfAPhone = async ({ tab, page, start }) => {

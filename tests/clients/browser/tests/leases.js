@@ -68,3 +68,32 @@ exports.resentGrantCreatesOneLease = async ({ tab, page, start }) => {
   await tab.see("15 min");
   assert.equal((await member.call("lease/leases")).leases.length, 1);
 };
+
+exports.revokeDeletesOnlyKeysThatItsDialogShowed = async ({ tab, page, start }) => {
+  const member = await start();
+  const { ID } = await member.call("lease/grant", { TTL: 3600 });
+  await tab.open(member, "#leases");
+  await tab.press("Revoke");
+  await tab.see("deletes 0 keys");
+  await member.put("first", "1", ID);
+  await tab.press("Revoke", tab.dialog);
+  await tab.see("not revoked, because it has gained 1 key", tab.dialog);
+  await tab.see("deletes 1 key");
+  // The second click of a double click confirms nothing. Submitting would clear the error.
+  await tab.button("Revoke", tab.dialog).hover();
+  await page.mouse.down({ clickCount: 2 });
+  await page.mouse.up({ clickCount: 2 });
+  assert.equal(await tab.dialog.getByRole("alert").count(), 1);
+  await member.expect("first", "1");
+
+  // The number of keys stays the same.
+  await member.put("first", "permanent");
+  await member.put("second", "2", ID);
+  await tab.press("Revoke", tab.dialog);
+  await tab.see("second", tab.dialog);
+  await member.expect("second", "2");
+
+  await tab.confirm("Revoke");
+  await member.expect("second", undefined);
+  await member.expect("first", "permanent");
+};
