@@ -1,8 +1,9 @@
 // The Users page: users with their roles, and roles with their permissions. Without the root role, a user sees only
-// their own.
+// their own. A standby has its source's, so the page offers no changes there.
 
 import * as dialogs from "../access/dialogs.js";
 import { describeGrant, displayName } from "../access/grants.js";
+import { CONDITIONS, currentCondition } from "../lib/condition.js";
 import { readAuthStatus, readPermissions, readRoleGrants, readUserRoles } from "../lib/permissions.js";
 import { call, currentUser } from "../lib/rpc.js";
 import { button, element, guarded, notice, patch, table } from "../ui/dom.js";
@@ -34,7 +35,9 @@ export function accessView(root, signal) {
 
   const refreshNow = keepFresh(signal, async (options) => {
     const status = await readAuthStatus(options);
-    if (status.version === loadedVersion) return;
+    const isStandby = currentCondition() === CONDITIONS.STANDBY;
+    const version = `${status.version}/${isStandby}`;
+    if (version === loadedVersion) return;
     const { isAdmin } = await readPermissions(status, options);
     const list = async (method, name) => (await call(`etcdserverpb.Auth/${method}`, {}, options))[name] ?? [];
     const [userNames, roleNames] = isAdmin
@@ -49,38 +52,40 @@ export function accessView(root, signal) {
       ),
     ]);
     options.signal.throwIfAborted();
+    const mayChange = isAdmin && !isStandby;
     /** @type {ActionButton} */
     const action = (label, open, attributes) => {
       const onclick = guarded(errors, () => open().then(reload));
-      return isAdmin && button(label, onclick, attributes);
+      return mayChange && button(label, onclick, attributes);
     };
     patch(
       body,
+      isStandby && notice("info", "A standby copies its users and roles from its source. Change them there."),
       !status.isEnabled &&
         notice(
           "warn",
           "Authentication is disabled, so every client has full access. ",
           "To enforce these permissions, add the user root and run ",
           element("code", {}, "dipperctl auth enable"),
-          ".",
+          isStandby ? " in the source." : ".",
         ),
       !isAdmin && notice("info", "These are your own roles and permissions. Managing users requires the root role."),
       section(
         "Users",
         action("Add user", dialogs.addUser, { class: "primary" }),
         userPager,
-        ["User", "Roles", isAdmin && ">Actions"],
+        ["User", "Roles", mayChange && ">Actions"],
         users.map((user) => userRow(user, roleNames, action)),
       ),
       section(
         "Roles",
         action("Add role", dialogs.addRole, { class: "primary" }),
         rolePager,
-        ["Role", "Permissions", isAdmin && ">Actions"],
+        ["Role", "Permissions", mayChange && ">Actions"],
         roles.map((role) => roleRow(role, action)),
       ),
     );
-    loadedVersion = status.version;
+    loadedVersion = version;
   });
 }
 

@@ -1,6 +1,7 @@
 "use strict";
 // Members that have no current data, or reject writes. No page may call them live.
 
+const assert = require("node:assert/strict");
 const fs = require("node:fs");
 const path = require("node:path");
 const { startCluster, until } = require("../member.js");
@@ -113,4 +114,55 @@ exports.standbyAndClusterThatHasMovedAreNamed = async ({ tab, start }) => {
   await tab.seeState("Live");
   await tab.open(source);
   await expectOnEveryPage(tab, "Moved", "has closed this cluster");
+};
+
+exports.standbyOffersAndAcceptsNoNewRole = async ({ tab, page, start }) => {
+  const [source, standby] = await Promise.all([start(), start()]);
+  await source.put("k", "value");
+  await source.addUser("ann");
+  await tab.open(standby, "#access");
+  await tab.button("Add role").waitFor();
+  const following = source.ctl("follow", standby.url);
+  const hasEnded = Promise.allSettled([following]);
+  try {
+    await tab.seeState("Standby");
+    await tab.see("copies its users and roles from its source");
+    await tab.see("ann");
+    assert.deepEqual(await page.getByRole("main").getByRole("button").allTextContents(), []);
+    await assert.rejects(standby.call("auth/role/add", { name: "dropped" }), /follows another one/);
+  } finally {
+    following.child.kill();
+    await hasEnded;
+  }
+  await source.ctl("move", standby.url);
+  await tab.button("Add role").waitFor();
+};
+
+/** Returns the findings on the NOSPACE alarm, once there is one. Each has its text and its first step. */
+async function spaceAlarms(page) {
+  const findings = page.locator(".finding", { hasText: "NOSPACE alarm" });
+  await findings.first().waitFor();
+  const describe = (node) => [...node.lastChild.children].slice(0, 2).map((line) => line.textContent);
+  return Promise.all((await findings.all()).map(async (finding) => (await finding.evaluate(describe)).join(" | ")));
+}
+
+exports.reachedQuotaIsNotCalledAFullDisk = async ({ tab, page, start }) => {
+  const member = await start("--quota-backend-bytes=100000");
+  await member.put("large", "x".repeat(96_000));
+  await assert.rejects(member.put("more", "x".repeat(96_000)), /space exceeded/);
+  await tab.open(member);
+  const [alarm, ...others] = await spaceAlarms(page);
+  assert.match(alarm, /m0 is out of quota, with 96(\.\d)? kB of 100 kB in use.* \| To get below the quota/);
+  assert.deepEqual(others, []);
+};
+
+exports.fullDiskIsNotCalledAReachedQuota = async ({ tab, page, defer }) => {
+  const [member] = await startCluster([{ diskMebibytes: SMALL_DISK_MEBIBYTES }], defer);
+  const { bavail, bsize } = fs.statfsSync(member.directory);
+  fs.writeFileSync(path.join(member.directory, "ballast"), Buffer.alloc(bavail * bsize - LOW_BYTES));
+  await tab.open(member);
+  const [alarm, ...others] = await spaceAlarms(page);
+  assert.match(alarm, /a disk of m0 is full.* \| Free space on the disk of m0/);
+  assert.deepEqual(others, []);
+  await tab.lacks("--quota-backend-bytes");
 };
