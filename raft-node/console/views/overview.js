@@ -98,7 +98,9 @@ function health(findings, members) {
       "div",
       {},
       problems.map((finding) => findingView(finding, "bad", "Problem")),
-      advice.map((finding) => findingView(finding, "warn", "Advice")),
+      advice.map((finding) =>
+        finding.mend ? findingView(finding, "warn", "Advice") : findingView(finding, "info", "Note"),
+      ),
     ),
     element(
       "details",
