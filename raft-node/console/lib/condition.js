@@ -4,6 +4,7 @@
  * @typedef {object} Condition
  * @property {string} name Replaces "Live".
  * @property {string} text The state and the next step.
+ * @property {boolean} [isOfMember] Whether another member may be unaffected.
  * @property {boolean} [hasNoData] Whether the stored data must not be shown, even where the member would serve it.
  */
 
@@ -12,14 +13,17 @@ export const CONDITIONS = {
   PAUSED: {
     name: "Paused",
     text: "This member is paused, because its disk is full. Free space, or open the console of another member.",
+    isOfMember: true,
   },
   NO_LEADER: {
     name: "No leader",
     text: "This member has no leader: it is cut off, or the cluster lacks a quorum. Try the console of another member.",
+    isOfMember: true,
   },
   CATCHING_UP: {
     name: "Catching up",
     text: "This member is catching up with the leader. Wait, or open the console of another member.",
+    isOfMember: true,
   },
   CORRUPT: {
     name: "Corrupt",

@@ -1,15 +1,19 @@
-// Shows which cluster this is: in the header, the tab's title, and every dialog.
+// Shows which cluster this is: in the header, the tab's title, and every dialog. Also links to its other consoles.
 
 import { formatId } from "../lib/format.js";
-import { probe } from "../lib/rpc.js";
+import { call, probe } from "../lib/rpc.js";
 import { element, replace } from "./dom.js";
 
 const PROBE_PAUSE_MS = 1000;
 const MEMBER_NAMES_MAX = 3;
+const MEMBER_LIST_EVERY_MS = 30_000;
 
 /** @type {import("../lib/cluster.js").ClusterLabel | undefined} */
 let label;
 let pageTitle = "";
+/** The other voters that a browser can reach. @type {{name: string, url: string}[]} */
+let otherMembers = [];
+let listedMs = -Infinity;
 
 /** Probes the member as long as the page is open. Until it sends a label, the address stands for the cluster. */
 export async function followCluster() {
@@ -22,6 +26,36 @@ export async function followCluster() {
   for (const node of document.querySelectorAll(".cluster")) replace(node, describe());
   setPageTitle(pageTitle);
 }
+
+/**
+ * Lists the members, unless that was done recently, for the time when this one no longer responds. The list needs a
+ * login, so call this after a request has succeeded.
+ */
+export async function rememberMembers() {
+  if (performance.now() - listedMs < MEMBER_LIST_EVERY_MS) return;
+  listedMs = performance.now();
+  try {
+    const { header, members } = await call("etcdserverpb.Cluster/MemberList", {}, { isBackground: true });
+    otherMembers = members
+      .filter(({ ID, isLearner }) => ID !== header.member_id && !isLearner)
+      .map(({ name, clientURLs = [] }) => ({ name, url: clientURLs.find((url) => /^https?:\/\//.test(url)) }))
+      .filter(({ url }) => url)
+      .sort((a, b) => a.name.localeCompare(b.name));
+  } catch {
+    // The previous list is the best there is, and the view reports the member's trouble.
+  }
+}
+
+/** @type {() => import("./dom.js").Child} */
+export const otherConsoles = () =>
+  otherMembers.length > 0 && [
+    "Consoles of the other members: ",
+    otherMembers.map(({ name, url }, at) => [
+      at > 0 && ", ",
+      element("a", { href: `${url.replace(/\/$/, "")}/console/`, title: url }, name),
+    ]),
+    ". ",
+  ];
 
 /** @type {() => HTMLElement} */
 export const clusterBadge = () => element("p", { class: "cluster" }, describe());

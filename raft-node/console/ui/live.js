@@ -13,6 +13,7 @@
 import { conditionEvents, currentCondition } from "../lib/condition.js";
 import { formatTime } from "../lib/format.js";
 import { describeError, memberTimeMs, slowestResponseSeconds, traffic } from "../lib/rpc.js";
+import { otherConsoles, rememberMembers } from "./cluster.js";
 import { button, element, patch } from "./dom.js";
 import { promptLogin, session, suggestLogin } from "./session.js";
 
@@ -42,6 +43,7 @@ export function keepFresh(signal, refresh) {
   const markFresh = () => {
     updatedMs = memberTimeMs();
     showState("Live");
+    rememberMembers();
     expectUpdate();
   };
   const run = async () => {
@@ -124,6 +126,7 @@ function showState(state, reason, updatedMs, needsLogin) {
         isStale && element("strong", {}, updatedMs ? "This page is out of date. " : "This page cannot be loaded. "),
         [condition?.text, (needsLogin || !condition) && reason].map((text) => text && `${text} `),
         isStale && updatedMs && `Last update: ${formatTime(updatedMs)}. `,
+        (condition ? condition.isOfMember : !needsLogin) && otherConsoles(),
         isStale && (needsLogin ? button("Log in", promptLogin) : "Retrying…"),
       ),
   );
