@@ -1,9 +1,9 @@
 // The Requests page: live request statistics of all members. They are collected only while the page is open.
 
 import { fromBase64 } from "../lib/bytes.js";
-import { formatBytes, formatCount, formatLatency, formatRate } from "../lib/format.js";
-import { Code, stream } from "../lib/rpc.js";
-import { element, keyText, notice, numberCell, patch, segmented, table } from "../ui/dom.js";
+import { formatBytes, formatCount, formatLatency, formatRate, formatTime } from "../lib/format.js";
+import { Code, memberTimeMs, stream } from "../lib/rpc.js";
+import { button, element, keyText, notice, numberCell, patch, segmented, table } from "../ui/dom.js";
 import { keepFresh } from "../ui/live.js";
 
 const ROWS = 8;
@@ -25,15 +25,33 @@ const ORDERS = {
 
 /** @type {import("../main.js").View} */
 export function requestsView(root, signal) {
-  const [sorting, body] = [element("div", { class: "row" }), element("div", { class: "stack" })];
+  const [controls, body] = [element("div", { class: "row" }), element("div", { class: "stack" })];
   let sortBy = "Operations";
-  const renderSorting = () =>
+  let isPaused = false;
+  /** The time of the figures on the page. */
+  let shownMs;
+  const renderControls = () =>
     patch(
-      sorting,
+      controls,
+      element(
+        "span",
+        { class: isPaused ? "badge warn frozen" : "", role: "status" },
+        isPaused && `Paused at ${formatTime(shownMs)}`,
+      ),
+      button(
+        isPaused ? "Resume" : "Pause",
+        () => {
+          isPaused = !isPaused;
+          renderControls();
+        },
+        { disabled: !shownMs },
+      ),
       element("span", { class: "muted" }, "Sort by"),
       segmented("Sort by", Object.keys(ORDERS), sortBy, (name) => {
         sortBy = name;
-        renderSorting();
+        // The members choose the rows by this order, so it needs new figures.
+        isPaused = false;
+        renderControls();
         restart();
       }),
     );
@@ -41,11 +59,11 @@ export function requestsView(root, signal) {
     element(
       "div",
       { class: "stack" },
-      element("div", { class: "page-head" }, element("h1", {}, "Requests"), sorting),
+      element("div", { class: "page-head" }, element("h1", {}, "Requests"), controls),
       body,
     ),
   );
-  renderSorting();
+  renderControls();
   const restart = keepFresh(signal, async (options, markFresh) => {
     const { order, weigh } = ORDERS[sortBy];
     // The extra row shows whether a list is complete.
@@ -54,14 +72,20 @@ export function requestsView(root, signal) {
       // The other members start counting only after the first response, which therefore lacks their traffic.
       let isFirst = true;
       for await (const top of stream("dipper.usage.Usage/Top", request, options)) {
-        if (!isFirst) {
+        // The stream continues during a pause, so that the page still notices a lost permission or member.
+        if (!isFirst && !isPaused) {
+          shownMs = memberTimeMs();
           patch(body, statistics(top, weigh));
-          markFresh();
+          renderControls();
         }
+        if (!isFirst) markFresh();
         isFirst = false;
       }
     } catch (error) {
       if (error.code !== Code.PERMISSION_DENIED) throw error;
+      isPaused = false;
+      shownMs = undefined;
+      renderControls();
       patch(body, notice("warn", "Request statistics require the root role."));
     }
   });
@@ -91,7 +115,7 @@ function statistics(top, weigh) {
           element(
             "tr",
             {},
-            element("td", { class: "wrap" }, row.name ? rowName(fromBase64(row.name)) : unnamed),
+            element("td", { class: "wrap" }, row.name ? rowName(row.name) : unnamed, clientDetails(row)),
             numberCell(
               element("progress", {
                 max: Math.max(1, weigh(all)),
@@ -125,8 +149,20 @@ function statistics(top, weigh) {
   ];
 }
 
-/** @type {(name: import("../lib/bytes.js").Bytes) => import("../ui/dom.js").Child} */
-const rowName = (name) => [keyText(name), name.length >= NAME_BYTES_MAX && "…"];
+/** @type {(base64: string) => import("../ui/dom.js").Child} */
+function rowName(base64) {
+  const name = fromBase64(base64);
+  return [keyText(name), name.length >= NAME_BYTES_MAX && "…"];
+}
+
+/**
+ * Shows a client's user, and what it mostly does. Other rows have neither.
+ * @type {(row: any) => import("../ui/dom.js").Child}
+ */
+const clientDetails = ({ user, method, prefix }) => [
+  user && [" as ", rowName(user)],
+  method && element("small", {}, `Mostly ${method}`, prefix && [" ", rowName(prefix)]),
+];
 
 /** @type {(rows: any[]) => import("../ui/dom.js").Child} */
 const moreRows = (rows) =>

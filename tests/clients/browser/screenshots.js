@@ -3,7 +3,11 @@
 // data and is under light load. With SHOTS_ALL=1, it also takes every page in dark mode and on a phone, for review.
 // Set ETCD_INITIAL_CLUSTER_TOKEN=payments-prod to name the cluster, and install the font Inter.
 
+const assert = require("node:assert/strict");
+const { once } = require("node:events");
+const http = require("node:http");
 const path = require("node:path");
+const { json } = require("node:stream/consumers");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { PHONE } = require("./browser.js");
 const { base64, prefixRange, until } = require("./member.js");
@@ -50,14 +54,26 @@ async function seed(member) {
   return revision;
 }
 
+/** Returns a client of `member` that connects from another loopback address, so that it has a row of its own. */
+function fromHost(member, localAddress) {
+  const call = async (route, body) => {
+    const request = http.request(`${member.url}/v3/${route}`, { method: "POST", localAddress });
+    const [response] = await once(request.end(JSON.stringify(body)), "response");
+    assert.equal(response.statusCode, 200);
+    return json(response);
+  };
+  return Object.assign(Object.create(member), { call });
+}
+
 /** Sends reads and writes to `member` until `signal` aborts. */
 async function load(member, pauseMs, signal) {
+  const [writer, reader, lister] = ["127.0.0.21", "127.0.0.22", "127.0.0.23"].map((host) => fromHost(member, host));
   for (let at = 0; !signal.aborted; at++) {
     const order = `/orders/open/${100_000 + (at % 40)}`;
     await Promise.all([
-      member.put(order, '{"state":"captured"}'),
-      member.call("kv/range", { key: base64(KEY) }),
-      at % 3 === 0 && member.call("kv/range", prefixRange("/services/")),
+      writer.put(order, '{"state":"captured"}'),
+      reader.call("kv/range", { key: base64(KEY) }),
+      at % 3 === 0 && lister.call("kv/range", prefixRange("/services/")),
     ]);
     await sleep(pauseMs);
   }

@@ -3,10 +3,12 @@
 
 const assert = require("node:assert/strict");
 const fs = require("node:fs");
+const http = require("node:http");
 const os = require("node:os");
 const path = require("node:path");
+const { isDeepStrictEqual } = require("node:util");
 const { Tab } = require("../browser.js");
-const { until } = require("../member.js");
+const { PASSWORD, startCluster, until } = require("../member.js");
 
 const LOOK = "**/rpc/dipper.overview.Overview/Look";
 const STALE = "This page is out of date";
@@ -66,6 +68,8 @@ exports.failedConnectionIsShownAndRecovers = async ({ tab, page, start }) => {
   await member.put("k", "before");
   await tab.open(member, "#keys/k");
   await tab.see("before");
+  // Only a page that has loaded all its parts can be out of date.
+  await tab.seeState("Live");
   await page.route("**/rpc/**", (route) => route.abort());
   await tab.see(/out of date.*unreachable \(connection failed\)/);
   await member.put("k", "after");
@@ -299,4 +303,69 @@ exports.requestsSaysWhereItCutsListsAndKeys = async ({ tab, page, start }) => {
     const [text = ""] = await keys.allTextContents();
     return text.includes("Only the top 8 are shown") && text.match(/k…/g)?.length === 8;
   });
+};
+
+exports.requestsTotalsShortConnectionsByHostAndUser = async ({ tab, page, start }) => {
+  const member = await start();
+  await member.addUser("job", [{ permType: "WRITE", key: btoa("jobs/"), range_end: btoa("jobs0") }]);
+  await member.enableAuth();
+  const { token } = await member.call("auth/authenticate", { name: "job", password: PASSWORD });
+  await tab.open(member, "#requests");
+  await tab.logIn("root");
+  const putOnNewConnection = (key) =>
+    new Promise((resolve, reject) => {
+      const options = { method: "POST", agent: false, headers: { authorization: token } };
+      const request = http.request(`${member.url}/v3/kv/put`, options, (response) => resolve(response.resume()));
+      request.on("error", reject).end(JSON.stringify({ key: btoa(key) }));
+    });
+  const clients = page.locator('[data-id="clients"] tbody td:first-child');
+  const expected = ["127.0.0.1 as job\nMostly Put jobs/", "127.0.0.1 as root\nMostly Range reports/"];
+  await until("the flood ranks above the reader", async () => {
+    await member.entry("reports/daily");
+    await Promise.all(Array.from({ length: 5 }, (_, at) => putOnNewConnection(`jobs/${at}`)));
+    return isDeepStrictEqual(await clients.allInnerTexts(), expected);
+  });
+};
+
+exports.requestsCanBePaused = async ({ tab, page, start }) => {
+  const member = await start();
+  await tab.open(member, "#requests");
+  const lists = page.locator(".usage");
+  const readUntilListed = (prefix, within) =>
+    until(`${prefix} is listed`, async () => {
+      await member.entry(`${prefix}1`);
+      return (await within.getByRole("cell", { name: prefix, exact: true }).count()) > 0;
+    });
+  await readUntilListed("before/", page);
+  await tab.press("Pause");
+  await tab.see(/^Paused at .* UTC$/);
+  await page.getByText("Live", { exact: true }).waitFor({ state: "hidden" });
+  const figures = await lists.allTextContents();
+
+  const running = new Tab(await page.context().newPage());
+  await running.open(member, "#requests");
+  await readUntilListed("during/", running.page);
+  assert.deepEqual(await lists.allTextContents(), figures);
+  await tab.press("Resume");
+  await readUntilListed("after/", page);
+  await tab.seeState("Live");
+};
+
+exports.pageOfADeadMemberLinksToTheOtherConsoles = async ({ tab, page, defer }) => {
+  const [dead, ...others] = await startCluster([{}, {}, {}], defer);
+  const listed = page.waitForResponse("**/MemberList");
+  await tab.open(dead, "#keys/");
+  await (await listed).finished();
+  await tab.seeState("Live");
+  const links = page.locator("#banner").getByRole("link");
+  assert.equal(await links.count(), 0);
+  process.kill(dead.pid, "SIGKILL");
+  await tab.see(/is unreachable.*Consoles of the other members: m1, m2/);
+  assert.deepEqual(
+    await links.evaluateAll((nodes) => nodes.map(({ href }) => href)),
+    others.map(({ url }) => `${url}/console/`),
+  );
+  tab.origin = others[0].url;
+  await links.first().click();
+  await tab.see("m0 is unreachable");
 };
