@@ -21,8 +21,9 @@ use kubernetes::Object;
 
 use super::{
     outage::with_retries,
-    plan::{Plan, Scope, Step},
+    plan::{Plan, Scope},
     report::{Refusal, Report},
+    step::Step,
 };
 use crate::{args::global::Global, failure::Failure, support::past};
 

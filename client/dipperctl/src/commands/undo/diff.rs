@@ -12,8 +12,9 @@ use super::{
     cursor::{Bounds, Keys, State},
     namespace::Namespace,
     outage::with_retries,
-    plan::{Scope, Step},
+    plan::Scope,
     report::{Action, Skip},
+    step::Step,
 };
 use crate::{
     failure::Failure,

@@ -19,6 +19,7 @@ mod outage;
 mod plan;
 mod report;
 mod resume_command;
+mod step;
 
 use std::{collections::HashMap, ffi::OsString, path::PathBuf};
 
@@ -31,8 +32,9 @@ use self::{
     elsewhere::{Arguments, Elsewhere},
     namespace::{Inventory, Namespace, rounds},
     outage::with_retries,
-    plan::{Draft, Plan, Progress, Scope, Step},
+    plan::{Draft, Plan, Progress, Scope},
     report::{Action, Report},
+    step::Step,
 };
 use crate::{
     args::{global::Global, key_range::KeyRange},

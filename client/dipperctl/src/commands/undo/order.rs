@@ -16,7 +16,7 @@ use std::collections::HashMap;
 use bytes::Bytes;
 use kubernetes::{Owner, Stored};
 
-use super::plan::Step;
+use super::step::Step;
 
 const FIRST: u32 = 0;
 const PASSIVE: u32 = 1;

@@ -2,7 +2,7 @@
 
 use indicatif::ProgressBar;
 
-use super::plan::{Progress, Step};
+use super::{plan::Progress, step::Step};
 use crate::{
     failure::{Exit, Failure},
     output::{Format, go_format::quoted, json, print_line, print_note},

@@ -11,8 +11,8 @@ use super::Namespace;
 use crate::{
     commands::undo::{
         outage::with_retries,
-        plan::Step,
         report::{Action, Report},
+        step::Step,
     },
     failure::Failure,
     output::json,

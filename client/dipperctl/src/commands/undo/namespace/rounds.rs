@@ -21,8 +21,9 @@ use crate::{
         cursor::{Bounds, Keys, State},
         diff::is_election,
         order::{self, Node},
-        plan::{Plan, Progress, Step, take_batch},
+        plan::{Plan, Progress},
         report::{Action, Refusal, Report},
+        step::{Step, take_batch},
     },
     failure::{Exit, Failure},
 };
