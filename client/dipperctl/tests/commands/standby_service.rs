@@ -7,6 +7,7 @@ use std::{
 };
 
 use dipper_client::{
+    Client,
     follow::FollowRequest,
     restore::{RestoreStatusRequest, RestoreStatusResponse},
 };
@@ -55,6 +56,13 @@ async fn catch_up(source: &Single, standby: &Single) {
     wait_for_async("a heartbeat", is_marked).await;
 }
 
+/// Starts a killed member. A new client has no connection that the kill has broken.
+fn restart(single: &mut Single) {
+    single.cluster.restart_ready(0);
+    let client = Client::builder().endpoints([&single.url]).lazy().unwrap();
+    single.client = client.with_deadline(single.client.deadline());
+}
+
 async fn write_and_compact(source: &Single, count: usize) {
     for number in 0..count {
         source.client.put(format!("later/{number}"), "2").await.unwrap();
@@ -81,7 +89,7 @@ async fn standby_continues_after_a_missed_compaction_an_election_and_a_restore()
     let standby = standby_of(&source).await;
     let file = backup(&source);
     source.cluster.kill(0);
-    source.cluster.restart_ready(0);
+    restart(&mut source);
     source.client.delete("deleted").await.unwrap();
     add_lease_and_user(&source.url, "app");
     write_and_compact(&source, 3).await;
@@ -131,7 +139,7 @@ async fn standby_keeps_the_writes_that_its_source_has_lost() {
         );
         source.cluster.kill(0);
         copy_tree(&data, &copy);
-        source.cluster.restart_ready(0);
+        restart(&mut source);
         source.client.put("only/in/the/standby", "1").await.unwrap();
         let standby = standby_of(&source).await;
         let before = State::of(&standby.url);
@@ -142,7 +150,7 @@ async fn standby_keeps_the_writes_that_its_source_has_lost() {
         } else {
             replace_tree(&copy, &data);
         }
-        source.cluster.restart_ready(0);
+        restart(&mut source);
         for _ in 0..30 {
             source.client.put("other", "1").await.unwrap();
         }
@@ -272,7 +280,7 @@ async fn service_takes_its_settings_from_variables_and_survives_a_new_ca() {
     replace(&trusted, new.pem().as_bytes());
     for restarted in [&mut source, &mut standby] {
         restarted.cluster.kill(0);
-        restarted.cluster.restart_ready(0);
+        restart(restarted);
     }
     source.client.put("key", "2").await.unwrap();
     let has_followed = async || {
@@ -287,8 +295,11 @@ async fn service_takes_its_settings_from_variables_and_survives_a_new_ca() {
     wait_for_async("the standby to follow", has_followed).await;
     assert!(!fs::read_to_string(&log).unwrap().contains("Warning: ignoring"));
 
-    source.cluster.kill(0);
-    assert!(end.status().unwrap().success());
     kill_process(Pid::from_child(&service.0), Signal::TERM).unwrap();
     assert!(service.0.wait().unwrap().success());
+
+    // The same settings open the standby, even while the service has its port.
+    let _service = std::net::TcpListener::bind(metrics.address()).unwrap();
+    source.cluster.kill(0);
+    assert!(end.status().unwrap().success());
 }

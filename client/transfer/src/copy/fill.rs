@@ -41,7 +41,7 @@ use crate::{
     },
     failure::{Cause, Failure},
     frontend::{Backup, Operator, Site},
-    plan::continuity,
+    plan::{Refusal, continuity},
     report::{self, Progress},
     requests::{endpoints, linearizable_header, move_status, revision_of, status},
     restore::{Restoring, is_cleared, plan::close_after, running_leases},
@@ -251,6 +251,9 @@ impl<'a, S: Site> Fill<'a, S> {
     /// fails otherwise.
     async fn can_stage(&self, demand: Demand) -> Result<bool, Failure> {
         if self.status.custody() != Custody::Standby || self.status.cluster_version < STAGED_RESTORES_FROM {
+            if self.is_automatic {
+                return Err(Refusal::CopyChanged.into());
+            }
             return Ok(false);
         }
         let staged = Demand {

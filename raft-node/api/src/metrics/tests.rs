@@ -166,6 +166,7 @@ fn busy_member() -> MetricsSnapshot {
             has_failed: false,
             age_seconds: 6,
         }],
+        standby_lag_seconds: Some(2),
         backups: Some(BackupMetrics {
             age_seconds: 5,
             failures: 1,
