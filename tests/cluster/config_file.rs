@@ -139,8 +139,8 @@ fn json_strings_keep_their_escapes_and_slashes() {
 fn text_after_the_first_document_is_reported() {
     for (content, wanted) in [
         (
-            "---\nname: a\n---\ndata-dir: b\n---\nzone: c\n",
-            Some("4: data-dir zone"),
+            "---\nname: a\n---\ndata-dir: b\n---\nwal-dir: c\n",
+            Some("4: data-dir wal-dir"),
         ),
         ("---\n# header\n---\nname: a\n", Some("4: name")),
         ("{\"name\": \"a\"}\n{\"zone\": \"b\"}\n", Some("2: ")),
@@ -156,6 +156,8 @@ fn text_after_the_first_document_is_reported() {
         });
         assert_eq!(reported.as_deref(), wanted, "{content:?}");
     }
+    let (_, refusal) = refused("name: a\n---\nzone: c\n");
+    assert!(refusal.contains("Set zone in the first"), "{refusal}");
 }
 
 #[test]
