@@ -619,12 +619,12 @@ fn backups_on_the_root_file_system_of_a_container_are_refused() {
     // Runs its arguments on an overlay that has this machine's directories, and the current one as /volume.
     const CONTAINER: &str = r#"set -e
         mount --mkdir -t tmpfs tmpfs layers
-        mkdir layers/lower layers/upper layers/work layers/root
-        mount -t overlay -o lowerdir=layers/lower,upperdir=layers/upper,workdir=layers/work overlay layers/root
-        for directory in /*/; do mount --mkdir --rbind "$directory" "layers/root$directory"; done
-        mount --mkdir --bind . layers/root/volume
-        mount --mkdir --bind layers/root/permanent layers/root/permanent
-        exec chroot layers/root "$@""#;
+        mkdir layers/lower layers/upper layers/work layers/merged
+        mount -t overlay -o lowerdir=layers/lower,upperdir=layers/upper,workdir=layers/work overlay layers/merged
+        for directory in /*/; do mount --mkdir --rbind "$directory" "layers/merged$directory"; done
+        mount --mkdir --bind . layers/merged/volume
+        mount --mkdir --bind layers/merged/permanent layers/merged/permanent
+        exec chroot layers/merged "$@""#;
     let volume = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
     let cluster = Cluster::prepare_dipper(1, &["--backup-interval=1h"]);
     let member = cluster.member(0);

@@ -20,7 +20,7 @@ CLIENT_CERTIFICATES = "tls.client.enabled=true,tls.client.requireCertificate=tru
 PLAINTEXT = "tls.client.enabled=false"
 CERT_MANAGER = "tls.certManager.enabled=true,tls.certManager.issuerRef.name=ca"
 STANDBY = "standby.enabled=true,auth.existingSecret=root"
-OF_ENDPOINTS = f"{STANDBY},standby.endpoints={{https://a.example:2379,https://b.example:2379}}"
+OF_ENDPOINTS = f"{STANDBY},standby.endpoints={{https://localhost:1,https://localhost:2}}"
 # The argument of `--set`, and a part of the message that refuses it.
 REFUSED = [
     ("replicaCount=2", "must be 1, 3, 5 or 7"),
@@ -276,7 +276,7 @@ def check_standby() -> None:
     check("livenessProbe" not in container and field(container, "readinessProbe httpGet path") == "/health", "wrong probes")
     check(container["envFrom"] == [{"secretRef": {"name": "b"}}], "the source's credentials are missing")
     expected = {
-        "ENDPOINTS": "https://a.example:2379,https://b.example:2379",
+        "ENDPOINTS": "https://localhost:1,https://localhost:2",
         "CACERT": "/etc/dipper/source-tls/ca.crt",
         "CERT": "/etc/dipper/source-tls/tls.crt",
         "KEY": "/etc/dipper/source-tls/tls.key",
