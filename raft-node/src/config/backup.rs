@@ -16,10 +16,6 @@ use super::{
 };
 use crate::limits::{BACKUP_INTERVAL_MIN, BACKUPS_KEPT_MAX};
 
-/// The flags whose default is unsafe for an operator who meant to set them: it writes plaintext, or keeps fewer backups.
-/// An empty value counts as given, even in a variable or the configuration file.
-pub const GUARDED: [&str; 3] = ["backup-recipients", "backup-recipients-file", "backup-keep"];
-
 /// Shortest retention that does not look like a mistaken unit.
 const RETENTION_USUAL_MIN: Duration = Duration::from_hours(1);
 

@@ -20,7 +20,7 @@ use super::{
     document::{self, EXPANSION_MAX, Node, Part, TOO_MANY_ALIASES},
     given::{FlagMap, Value},
     json,
-    table::{FLAGS, Flag, Kind},
+    table::{FLAGS, Flag, GUARDED, Kind},
     text, values,
 };
 
@@ -150,7 +150,7 @@ impl Reader<'_> {
     /// Sets a flag. If a key is repeated, the last value wins, as in etcd.
     fn flag(&mut self, key: &str, flag: &'static Flag, part: &Part) -> Result<(), StartError> {
         let text = match &*part.node {
-            node if is_absent(node) && super::backup::GUARDED.contains(&flag.name) => String::new(),
+            node if is_absent(node) && GUARDED.contains(&flag.name) => String::new(),
             // etcd uses the default for an empty value.
             node if is_absent(node) => return Ok(()),
             Node::Scalar { text, is_quoted } => {

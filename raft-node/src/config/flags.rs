@@ -17,10 +17,10 @@ use display::suggestion;
 use host::{Cause, StartError};
 
 use super::{
-    LogNote, backup, checks, file,
+    LogNote, checks, file,
     given::{FlagMap, Value, variable},
     misspelled,
-    table::{Effect, FLAGS, Flag},
+    table::{Effect, FLAGS, Flag, GUARDED},
     values,
 };
 
@@ -253,7 +253,7 @@ fn add_variables(given: &mut FlagMap, env: Vec<(String, String)>) -> Result<Vec<
                 );
                 return Err(StartError::new(Cause::Shadowed, text));
             }
-            Some(flag) if text.is_empty() && !backup::GUARDED.contains(flag) => {}
+            Some(flag) if text.is_empty() && !GUARDED.contains(flag) => {}
             Some(flag) => {
                 given.insert(
                     flag,

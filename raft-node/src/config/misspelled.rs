@@ -5,7 +5,12 @@
 use host::{Cause, StartError};
 use strsim::damerau_levenshtein as edits;
 
-use super::{LogNote, backup::GUARDED, flag_values::Values, given::variable, table::FLAGS};
+use super::{
+    LogNote,
+    flag_values::Values,
+    given::variable,
+    table::{FLAGS, GUARDED},
+};
 
 const ANY_CERTIFICATE: &str = "every certificate of the CA would be accepted";
 const REVOKED_CERTIFICATES: &str = "revoked certificates would be accepted";

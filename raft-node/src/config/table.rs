@@ -47,6 +47,10 @@ const OWN: &[&str] = &[
     "audit-exempt-users",
 ];
 
+/// The flags whose default is unsafe for an operator who meant to set them: it writes plaintext, or keeps fewer backups.
+/// An empty value counts as given, even in a variable or the configuration file.
+pub const GUARDED: [&str; 3] = ["backup-recipients", "backup-recipients-file", "backup-keep"];
+
 /// The effect of setting a flag.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
