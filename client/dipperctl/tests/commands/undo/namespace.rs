@@ -170,6 +170,8 @@ async fn terminating_namespace_returns_first_and_its_controllers_later_changes_a
     let value = |object: Value| object.to_string();
     let pass = (member.client.txn())
         .then(member.client.delete(key("secrets/shop/login")))
+        .then(member.client.delete(key("pods/shop/web-1-a")))
+        .then_put(key("pods/shop/web-1-c"), value(object("Pod", "c", &["set"])))
         .then_put(
             key("services/specs/shop/web"),
             value(terminating(object("Service", "service", &[]))),

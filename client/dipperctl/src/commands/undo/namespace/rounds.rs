@@ -194,17 +194,40 @@ impl<'a> Rounds<'a> {
                     .extend(other_uid(wanted, current).map(|uid| (key.clone(), uid)));
             }
         }
-        steps.extend(present.values().filter(|pair| self.is_orphan(pair)).map(|pair| Step {
-            key: pair.key.clone(),
-            guard: pair.mod_revision,
-            ..Step::default()
-        }));
+        steps.extend(present.values().filter(|pair| self.is_orphan(pair)).map(deletion));
         let waves = order::waves(&steps.iter().map(Node::of).collect::<Vec<_>>());
-        for (step, wave) in steps.iter_mut().zip(waves) {
-            step.wave = wave;
+        let mut stand_ins = self.stand_ins(present);
+        let mut ordered = Vec::new();
+        for (step, wave) in steps.into_iter().zip(waves) {
+            let role = step.object().filter(|_| step.guard == 0).and_then(role_of);
+            let stand_in = role.and_then(|role| stand_ins.get_mut(&role)?.pop());
+            ordered.extend(
+                stand_in
+                    .map(deletion)
+                    .into_iter()
+                    .chain([step])
+                    .map(|step| Step { wave, ..step }),
+            );
         }
-        steps.sort_by_key(|step| step.wave);
-        steps.into()
+        ordered.sort_by_key(|step| step.wave);
+        ordered.into()
+    }
+
+    /// Returns the objects that controllers have created under new names in place of missing ones. Each gives way when its
+    /// original returns, because the controller would otherwise delete either of the two.
+    fn stand_ins<'p>(&self, present: &'p BTreeMap<Bytes, KeyValue>) -> HashMap<Role, Vec<&'p KeyValue>> {
+        let mut stand_ins: HashMap<Role, Vec<_>> = HashMap::new();
+        for pair in present.values() {
+            if pair.create_revision > self.start_revision
+                && !self.wanted.contains_key(&pair.key)
+                && let Some(role) = Object::read(&pair.value)
+                    .filter(|new| !new.is_terminating)
+                    .and_then(role_of)
+            {
+                stand_ins.entry(role).or_default().push(pair);
+            }
+        }
+        stand_ins
     }
 
     fn needs_write(&self, wanted: &Step, current: Option<&KeyValue>) -> bool {
@@ -277,6 +300,25 @@ impl<'a> Rounds<'a> {
         }
         progress.restored = progress.steps - progress.refused;
         Ok(progress)
+    }
+}
+
+/// The kind of an object, and its owner's UID.
+type Role = (String, String);
+
+/// Returns the role of an object that its controller treats as interchangeable with its siblings. A Job is not.
+fn role_of(object: Object) -> Option<Role> {
+    let owner = object.owners.into_iter().next()?;
+    ["Pod", "EndpointSlice"]
+        .contains(&object.kind.as_str())
+        .then_some((object.kind, owner.uid))
+}
+
+fn deletion(pair: &KeyValue) -> Step {
+    Step {
+        key: pair.key.clone(),
+        guard: pair.mod_revision,
+        ..Step::default()
     }
 }
 
