@@ -11,7 +11,7 @@ from availability.delays import Disks
 from availability.network import WORK, set_up_router
 from lib.common import REPOSITORY, Failure, check, log, running
 
-from .protections import OTHER_TARGETS, protections, unattended
+from .protections import OTHER_TARGETS, protections, shared_archive, unattended
 from .scenarios import SCENARIOS, WITHOUT_FAULT
 from .stage import PROMETHEUS, Stage
 
@@ -21,7 +21,7 @@ RULES = (REPOSITORY / "deploy/prometheus/dipper.rules.yml").read_text()
 def main(dipper: str, prometheus: str, *selected: str) -> int:
     check(os.getpid() == 1, "the scenarios change mounts and routes, so they must run in a sandbox")
     is_real_time = selected == (unattended.__name__,)
-    sizes = {unattended: 3} if is_real_time else {**SCENARIOS, protections: 3}
+    sizes = {unattended: 3} if is_real_time else {**SCENARIOS, protections: 3, shared_archive: 1}
     known = {scenario.__name__: scenario for scenario in sizes}
     check(set(selected) <= set(known), f"the scenarios are {', '.join(known)}")
     set_up_router()

@@ -36,19 +36,23 @@ class Services:
 
 
 def protections(stage: Stage) -> None:
-    """Three members whose protections all stop, and whose archive a second cluster then shares."""
+    """Three members whose protections all stop."""
     with protected(stage) as services:
         stage.expect_healthy()
         break_all(stage, services)
-        shared = stage.files / "shared"
-        other = "--listen-client-urls=http://127.0.0.1:22379", "--listen-peer-urls=http://127.0.0.1:22380"
-        command = stage.dipperctl.with_name("dipper"), f"--data-dir={stage.files}/other", f"--backup-to={shared}"
-        with stage.expect("dipperArchiveShared", doctor=["backups: The archive is shared"]) as faults:
-            faults.enter_context(running(stage.files / "other.log", *command, *other, "--advertise-client-urls=http://127.0.0.1:22379"))
-            wait_until("the other cluster's archive", lambda: any(shared.glob("*/snapshots/*")))
-            stage.stop(*stage.members)
-            stage.add_flags(f"--backup-to={shared}")
-            stage.start()
+
+
+def shared_archive(stage: Stage) -> None:
+    """One member, whose archive a second cluster begins to write."""
+    archive = f"--backup-to={stage.files}/archive"
+    stage.add_flags(archive)
+    stage.form()
+    stage.expect_healthy()
+    # The other cluster has the default ports. A member looks for it every 5 minutes.
+    other = stage.dipperctl.with_name("dipper"), f"--data-dir={stage.files}/other", archive
+    with stage.expect("dipperArchiveShared", doctor=["backups: The archive is shared"]) as faults:
+        faults.enter_context(running(stage.files / "other.log", *other))
+        wait_until("the member to notice", lambda: "dipper_archive_shared{" in stage.members[0].get("/metrics")[1], 7 * 60)
 
 
 def unattended(stage: Stage) -> None:
