@@ -53,7 +53,8 @@ fn committed_restore_is_finished_without_its_command_and_after_all_members_crash
     let (backup, saved) = (save(&site), restorable(&site, 0));
     site.lose(&[2], &[]);
     (0..10).for_each(|_| fill(&site, 0, "lost"));
-    drop(restore_slowly(&site, &backup, 8));
+    // The restore must outlast a doctor that waits for the missing member.
+    drop(restore_slowly(&site, &backup, 20));
     site.assert_fails(0, "doctor --watch=1s", "is committed");
     (0..2).for_each(|i| site.cluster.kill(i));
     site = site.start();

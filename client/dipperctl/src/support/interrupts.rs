@@ -116,7 +116,7 @@ pub fn clean_up_on_signal() -> Result<(), Failure> {
                 }
             }
         });
-        clean_up_and_exit();
+        clean_up_and_exit(Some(Failure::new(Exit::Interrupted, "interrupted")));
     })?;
     Ok(())
 }
@@ -129,7 +129,8 @@ fn ignores_hangups() -> bool {
     mask.is_some_and(|mask| u128::from_str_radix(mask.trim(), 16).is_ok_and(|mask| mask & 1 == 1))
 }
 
-fn clean_up_and_exit() {
+/// Removes the temporary directories, and ends the process without waiting for its threads.
+pub fn clean_up_and_exit(failure: Option<Failure>) {
     // A thread whose files disappear may panic, which must not end the process before the cleanup is complete.
     panic::set_hook(Box::new(|_| thread::sleep(Duration::MAX)));
     // The lock is held until the exit, so that no further directory is created.
@@ -144,7 +145,9 @@ fn clean_up_and_exit() {
             let path = path.display();
             print_note(&format!("Warning: cannot remove {path}; delete it yourself"));
         }
-        print_note("Error: interrupted");
-        end_process(Exit::Interrupted as i32);
+        if let Some(failure) = &failure {
+            print_note(&format!("Error: {}", failure.message));
+        }
+        end_process(failure.map_or(0, |failure| failure.exit as i32));
     });
 }

@@ -56,8 +56,10 @@ impl WayBackTarget {
         Cause::Io(text).into()
     }
 
-    /// Deletes a finished way back, after its restore has failed.
+    /// Deletes the way back after its restore has failed. That includes an unfinished one, which a write that was still in
+    /// progress has kept from being deleted.
     pub fn discard(&self) {
+        drop(fs::remove_dir_all(self.path.with_added_extension("part")));
         drop(fs::remove_dir_all(&self.path));
     }
 }

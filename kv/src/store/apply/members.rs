@@ -20,6 +20,9 @@ use proto::{
 };
 use std::sync::Arc;
 
+/// Maximum number of its source's endpoints that a standby remembers.
+const SOURCE_ENDPOINTS_MAX: usize = 32;
+
 const ZONE_NOT_FOUND: Error = Error::FailedPrecondition("dipper: no member is in this zone");
 const DRAIN_LEAVES_NO_QUORUM: Error =
     Error::FailedPrecondition("dipper: the voters outside the drained zones would not be a quorum");
@@ -171,8 +174,12 @@ pub(super) fn record_heartbeat<E: Engine>(writer: &mut Writer<'_, E>, heartbeat:
         }
         membership.source_mark = heartbeat.mark.or(membership.source_mark);
         let fill = membership.restore.as_mut().and_then(|fill| fill.standby.as_mut());
-        if let Some(standby) = fill.filter(|_| !heartbeat.source_endpoints.is_empty()) {
-            standby.source_endpoints.clone_from(&heartbeat.source_endpoints);
+        // `follow --end` looks for the source at each of them, so an earlier one still counts.
+        if let Some(endpoints) = fill.map(|standby| &mut standby.source_endpoints) {
+            let new = heartbeat.source_endpoints.iter().filter(|url| !endpoints.contains(url));
+            let new: Vec<String> = new.take(SOURCE_ENDPOINTS_MAX).cloned().collect();
+            endpoints.extend(new);
+            endpoints.drain(..endpoints.len().saturating_sub(SOURCE_ENDPOINTS_MAX));
         }
     });
 }

@@ -1,17 +1,17 @@
-//! Runs `follow` as a service: with metrics, with new connections when a certificate changes, and until SIGTERM.
+//! Runs `follow` as a service: with metrics, with new connections when a certificate changes, and until a signal stops it.
 
 use std::{fs, time::Duration};
 
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    time::sleep,
-};
+use tokio::time::sleep;
 
 use crate::{
     args::{global::Global, parse::ListenAddress},
     failure::Failure,
     output::print_note,
-    support::{metrics_server, standby_health},
+    support::{
+        interrupts::{Interrupts, clean_up_and_exit},
+        metrics_server, standby_health,
+    },
 };
 
 const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
@@ -23,7 +23,7 @@ pub async fn run(
     clusters: [&Global; 2],
     follow: impl AsyncFn(bool) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupts = Interrupts::new()?;
     let repeat = async {
         let mut is_first = true;
         loop {
@@ -38,7 +38,10 @@ pub async fn run(
     tokio::select! {
         result = repeat => result,
         failure = metrics_server::serve(listen_metrics, standby_health::routes()) => Err(failure),
-        _ = terminate.recv() => Ok(()),
+        () = interrupts.next() => {
+            clean_up_and_exit(None);
+            Ok(())
+        }
     }
 }
 

@@ -18,6 +18,7 @@
 //! A new restore replaces an unfinished one, whose steps are refused from then on. If that one had begun to clear the
 //! state, the new one starts in CLEARING, and cannot be abandoned either. Nothing replaces one that is SWAPPING.
 
+mod chunks;
 mod direct;
 mod refill;
 mod refusals;

@@ -9,9 +9,9 @@ use proto::{
 };
 
 use super::{
+    chunks::{read_chunk, staging_of},
     direct,
     refusals::OUT_OF_ORDER,
-    staged::{read_chunk, staging_of},
 };
 use crate::{
     engine::Engine,

@@ -13,12 +13,13 @@ use proto::{
 };
 
 use super::{
+    chunks::{read_chunk, staging_of},
     refill,
     refusals::{BUSY, OUT_OF_ORDER, RESTORE_ENDED, TEXT_BYTES_MAX, TEXT_TOO_LONG, check_restorable},
 };
 use crate::{
     auth::Principal,
-    engine::{Engine, Family, Rows, corrupt},
+    engine::Engine,
     format::{hash, layout, state::REVISION_MAX},
     mutants,
     read::leases::LeaseChange,
@@ -230,15 +231,4 @@ pub(super) fn finish<E: Engine>(writer: &mut Writer<'_, E>) -> Result<(), Error>
     users::raise(writer);
     members::change(writer, |membership| membership.staging = None);
     Ok(())
-}
-
-pub(super) fn staging_of<E: Engine>(writer: &Writer<'_, E>, id: u64) -> Result<Staging, Error> {
-    let staging = writer.registry.membership.staging.clone();
-    staging.filter(|staging| staging.id == id).ok_or(RESTORE_ENDED)
-}
-
-pub(super) fn read_chunk<E: Engine>(writer: &Writer<'_, E>, id: u64, number: u64) -> StagedChunk {
-    let row = writer.get(Family::Val, &layout::staged_chunk(id, number));
-    let row = row.unwrap_or_else(|| corrupt(format_args!("state: staged chunk {number} is missing")));
-    StagedChunk::decode(row).unwrap_or_else(|error| corrupt(format_args!("staged chunk {number}: {error}")))
 }
