@@ -276,7 +276,14 @@ impl Service<http::Request<Body>> for Wire {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let wire = self.clone();
-        Box::pin(async move { wire.stream(request).await.map_err(Into::into) })
+        Box::pin(async move {
+            let response = wire.stream(request).await?;
+            // tonic would decode a proxy's error page as a message.
+            if response.status() != http::StatusCode::OK && !response.headers().contains_key(Status::GRPC_STATUS) {
+                return Err(super::unary::status_of_http(response.status()).into());
+            }
+            Ok(response)
+        })
     }
 }
 
@@ -412,5 +419,26 @@ mod tests {
             Disposition::Indeterminate,
             "the member may have executed the write before closing"
         );
+    }
+
+    #[tokio::test]
+    async fn error_page_of_a_proxy_is_an_outage_for_a_stream() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let builder = crate::Client::builder().endpoints([listener.local_addr().unwrap().to_string()]);
+        let client = builder.lazy().unwrap().with_deadline(Duration::from_secs(1));
+        let proxy = async {
+            let mut connection = h2::server::handshake(listener.accept().await.unwrap().0).await.unwrap();
+            while let Some(Ok((_, mut respond))) = connection.accept().await {
+                let head = http::Response::builder().status(502).body(()).unwrap();
+                let mut page = respond.send_response(head, false).unwrap();
+                page.send_data(Bytes::from("<html>Bad Gateway</html>"), true).unwrap();
+            }
+            std::future::pending().await
+        };
+        let error = tokio::select! {
+            watcher = client.watch("key").into_future() => watcher.err().unwrap(),
+            () = proxy => unreachable!(),
+        };
+        assert!(error.is_outage(), "{error}");
     }
 }
