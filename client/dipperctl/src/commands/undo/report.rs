@@ -228,7 +228,7 @@ impl Report {
         if refused == 0 {
             return Ok(());
         }
-        let advice = "Inspect them with `dipperctl history`; a new undo would overwrite their changes";
+        let advice = "Each is listed with its reason. If a key has changed, see `dipperctl history`: a new undo would overwrite it";
         let text = format!("{refused} of {steps} keys were not restored. {advice}");
         Err(Failure::new(Exit::Error, text))
     }
