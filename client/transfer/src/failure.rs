@@ -47,7 +47,8 @@ impl Failure {
     /// Returns the failure for a destination that can no longer converge with the source.
     pub(crate) fn diverged(why: &str) -> Self {
         Self::refused(why).advise(
-            "Check the endpoints. To replace the standby's keys, add --refill; restore an etcd from a new snapshot",
+            "Check the endpoints. If the source has lost writes, the standby may have the only copy of some writes, so save \
+             a snapshot of it. To replace the standby's keys, add --refill; restore an etcd from a new snapshot",
         )
     }
 

@@ -34,6 +34,10 @@ impl Following {
         Self(KillOnDrop(child))
     }
 
+    pub fn has_failed(&mut self) -> bool {
+        self.0.try_wait().unwrap().is_some_and(|status| !status.success())
+    }
+
     /// Waits until the destination reaches the source's current revision, and returns that revision. Panics if the
     /// destination stops advancing.
     pub async fn wait_for_catch_up(&mut self, source: &Client, destination: &Client) -> i64 {

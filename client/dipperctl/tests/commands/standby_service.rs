@@ -164,6 +164,55 @@ async fn standby_keeps_the_writes_that_its_source_has_lost() {
 }
 
 #[tokio::test]
+async fn standby_keeps_lost_writes_that_arrived_after_its_last_heartbeat() {
+    for (is_running, is_compacted) in [(true, true), (true, false), (false, true), (false, false)] {
+        let mut source = Single::start(Kind::Dipper);
+        // The first keys stay equal, so that only a comparison of all keys notices the loss.
+        for number in 0..20 {
+            let puts = (0..100).fold(source.client.txn(), |txn, key| {
+                txn.then_put(format!("a/{number}/{key}"), "1")
+            });
+            puts.await.unwrap();
+        }
+        let standby = standby_of(&source).await;
+        let (data, copy) = (
+            source.cluster.member(0).data_dir.clone(),
+            source.cluster.directory().join("copy"),
+        );
+        let link = Proxy::start(source.cluster.address(0), Duration::ZERO);
+        let arguments = ["--endpoints", &link.address(), &standby.url];
+        let mut following = Following::start(&arguments);
+        source.client.put("both", "1").await.unwrap();
+        following.wait_for_catch_up(&source.client, &standby.client).await;
+        source.cluster.member(0).signal(Signal::STOP);
+        copy_tree(&data, &copy);
+        source.cluster.member(0).signal(Signal::CONT);
+        source.client.put("only/in/the/standby", "1").await.unwrap();
+        following.wait_for_catch_up(&source.client, &standby.client).await;
+        link.set_cut(true);
+        let following = is_running.then_some(following);
+        let before = State::of(&standby.url);
+
+        source.cluster.kill(0);
+        replace_tree(&copy, &data);
+        restart(&mut source);
+        for _ in 0..5 {
+            source.client.put("other", "1").await.unwrap();
+        }
+        if is_compacted {
+            write_and_compact(&source, 1).await;
+        }
+        link.set_cut(false);
+        if let Some(mut following) = following {
+            wait_for("follow to stop", || following.has_failed());
+        }
+        let text = refusal(&[&["follow"], &arguments[..]].concat());
+        assert_contains(&text, "may have the only copy of some writes");
+        State::of(&standby.url).assert_copies(&before);
+    }
+}
+
+#[tokio::test]
 async fn standby_opens_on_its_old_state_while_a_refill_is_staged() {
     let mut source = Single::start(Kind::Dipper);
     source.client.put("old", "1").await.unwrap();

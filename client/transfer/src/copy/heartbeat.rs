@@ -13,6 +13,7 @@ use dipper_client::{
 use proto::node::{Heartbeat, SourceMark};
 use tokio::time::sleep;
 
+use super::link::Link;
 use crate::{
     failure::Failure,
     plan::continuity::{self, Doubt},
@@ -29,7 +30,7 @@ const SAMPLES_MAX: usize = 50_000;
 pub struct Heartbeats<'a> {
     source: &'a Client,
     destination: &'a Client,
-    /// The source's latest position, which the standby may not have stored yet.
+    /// The latest position at which the source is known to have had all of the standby, which may not have stored it yet.
     mark: Option<SourceMark>,
     /// The source's revisions that the standby has not reached, each with a time before it was read.
     samples: VecDeque<(i64, Instant)>,
@@ -49,6 +50,15 @@ impl<'a> Heartbeats<'a> {
         };
         heartbeats.check(&standby, &retry(source, position).await?)?;
         Ok(heartbeats)
+    }
+
+    /// Makes sure that the source has all of the standby, if need be by comparing all keys. Returns the source's position.
+    pub async fn prove(&mut self, link: &Link) -> Result<SourceMark, Failure> {
+        let source = retry(self.source, position).await?;
+        if self.needs_comparison(link.target.revision(), &source) {
+            link.compare_keys(usize::MAX).await?;
+        }
+        Ok(*self.mark.insert(continuity::mark_of(&source)))
     }
 
     /// Runs `work`, and sends heartbeats meanwhile.
@@ -77,11 +87,16 @@ impl<'a> Heartbeats<'a> {
             return Ok(());
         };
         self.check(&standby, &source)?;
-        let mark = *self.mark.insert(continuity::mark_of(&source));
-        if self.samples.len() < SAMPLES_MAX {
-            self.samples.push_back((mark.revision, began));
+        let (present, reached) = (
+            continuity::mark_of(&source),
+            standby.header.unwrap_or_default().revision,
+        );
+        if !self.needs_comparison(reached, &source) {
+            self.mark = Some(present);
         }
-        let reached = standby.header.unwrap_or_default().revision;
+        if self.samples.len() < SAMPLES_MAX {
+            self.samples.push_back((present.revision, began));
+        }
         while let Some((_, time)) = self.samples.pop_front_if(|(revision, _)| *revision <= reached) {
             self.current_at = Some(time);
         }
@@ -89,11 +104,16 @@ impl<'a> Heartbeats<'a> {
         send(
             self.destination,
             self.current_at.map(|time| time.elapsed()),
-            mark,
+            self.mark.unwrap_or(present),
             endpoints,
         )
         .await;
         Ok(())
+    }
+
+    fn needs_comparison(&self, revision: i64, source: &RestoreStatusResponse) -> bool {
+        self.mark
+            .is_some_and(|mark| continuity::needs_comparison(mark, revision, source))
     }
 
     fn check(&self, standby: &RestoreStatusResponse, source: &RestoreStatusResponse) -> Result<(), Failure> {

@@ -55,19 +55,19 @@ pub struct Link {
     may_be_in_move: bool,
 }
 
+/// All changes of the source that the destination lacks, up to `complete_revision`.
+#[derive(Default)]
+pub struct Changes {
+    events: Vec<Event>,
+    complete_revision: i64,
+}
+
 impl Link {
     /// Opens a link that resumes from the destination's current revision. Without prefixes, it copies all keys.
     pub async fn open(source: Client, destination: Client, prefixes: &Prefixes) -> Result<Self, Failure> {
         let link = Self::resume(source, destination, prefixes).await?;
-        // Compare the first page of keys to detect a wrong source before anything is written.
-        let mut keys = if prefixes.is_empty() {
-            KeyComparison::outside(&moves_of_source::incomparable(&link.source, &link.target).await?)
-        } else {
-            KeyComparison::new(prefixes)
-        };
-        if !keys.compare_page(&link.source, &link.target).await? {
-            return Err(diverged_by_compaction(link.target.revision()));
-        }
+        // This detects a wrong source before anything is written.
+        link.compare_keys(1).await?;
         if !prefixes.is_empty() {
             extend_history(&link.source, &link.target.client, prefixes).await?;
         }
@@ -109,6 +109,28 @@ impl Link {
         })
     }
 
+    /// Compares up to `pages_max` pages of keys at the destination's revision.
+    pub async fn compare_keys(&self, pages_max: usize) -> Result<(), Failure> {
+        let mut keys = if self.target.prefixes.is_empty() {
+            KeyComparison::outside(&moves_of_source::incomparable(&self.source, &self.target).await?)
+        } else {
+            KeyComparison::new(&self.target.prefixes)
+        };
+        let mut progress = Progress::new();
+        for page in 0..pages_max {
+            if page > 0 {
+                progress.report(format!("{} keys compared", keys.compared));
+            }
+            if !keys.compare_page(&self.source, &self.target).await? {
+                return Err(diverged_by_compaction(self.target.revision()));
+            }
+            if keys.is_done() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Describes the destination's revision and replication lag.
     pub fn lag(&self) -> String {
         let revision = self.target.revision();
@@ -120,8 +142,14 @@ impl Link {
 
     /// Waits briefly for changes, replays them at the destination, and verifies the resulting events.
     pub async fn step(&mut self) -> Result<(), Failure> {
+        let changes = self.receive().await?;
+        self.replay(changes).await
+    }
+
+    /// Waits briefly for changes. Those from the journal of a source that has moved prefixes are replayed at once.
+    pub async fn receive(&mut self) -> Result<Changes, Failure> {
         if self.may_be_in_move && self.cross_moves().await? {
-            return Ok(());
+            return Ok(Changes::default());
         }
         let next = self.changes.next().await;
         let revision = self.target.revision();
@@ -131,9 +159,23 @@ impl Link {
             Ok((events, _)) => !moves_of_source::are_contiguous(events, revision),
         };
         if may_lack_changes && self.cross_moves().await? {
-            return Ok(());
+            return Ok(Changes::default());
         }
         let (events, complete_revision) = next.map_err(|error| unless_compacted(error, self.target.revision()))?;
+        Ok(Changes {
+            events,
+            complete_revision,
+        })
+    }
+
+    /// Replays changes at the destination, and verifies the resulting events.
+    pub async fn replay(
+        &mut self,
+        Changes {
+            events,
+            complete_revision,
+        }: Changes,
+    ) -> Result<(), Failure> {
         self.replayed_bytes += events.iter().map(Message::encoded_len).sum::<usize>() as u64;
         let changes: Vec<_> = events.iter().map(change).collect();
         let attached = changes.iter().map(|change| change.lease);

@@ -1,6 +1,6 @@
 //! The steps of a destination that replays the source's revisions: a standby, or an etcd.
 
-use std::{convert::Infallible, time::Duration};
+use std::time::Duration;
 
 use dipper_client::{Client, ServerError};
 use proto::Prefixes;
@@ -8,7 +8,7 @@ use proto::Prefixes;
 use super::{
     compare::KeyComparison,
     fill::Fill,
-    heartbeat::Heartbeats,
+    heartbeat::{self, Heartbeats},
     link::Link,
     rounds::Rounds,
     users::{self, Baseline},
@@ -17,6 +17,7 @@ use crate::{
     checks::{Skipped, alarms},
     failure::Failure,
     frontend::{Operator, Site},
+    plan::continuity,
     report::{self, Progress},
     requests::status,
     retry::retry,
@@ -50,8 +51,9 @@ pub async fn follow(
         fill.copy_cluster(source, operator).await
     };
     loop {
-        let Err(failure) = Box::pin(replicate(source, destination, prefixes)).await;
-        if let Err(failure) = Box::pin(refill(failure)).await {
+        if let Err(failure) = Box::pin(replicate(source, destination, prefixes)).await
+            && let Err(failure) = Box::pin(refill(failure)).await
+        {
             return failure;
         }
     }
@@ -65,23 +67,29 @@ async fn compacted_revision(source: &Client, destination: &Client) -> Option<i64
     (retry(source, read).await.err()?.row() == Some(&ServerError::Compacted)).then_some(revision)
 }
 
-/// Copies the source's keys, leases, compactions and users until an error occurs.
-async fn replicate(source: &Client, destination: &Client, prefixes: &Prefixes) -> Result<Infallible, Failure> {
-    let heartbeats = Heartbeats::new(source, destination).await?;
+/// Copies the source's keys, leases, compactions and users until the source's term ends. It may have been rolled back
+/// then, so nothing more is replayed before its history has been checked again.
+async fn replicate(source: &Client, destination: &Client, prefixes: &Prefixes) -> Result<(), Failure> {
+    let mut heartbeats = Heartbeats::new(source, destination).await?;
     // Opening the link checks the source, whose users must not be copied before that.
     let mut link = Link::open(source.clone(), destination.clone(), prefixes).await?;
+    let term = heartbeats.prove(&link).await?.term;
     let replicate = async {
         let mut progress = Progress::new();
         loop {
-            link.step().await?;
+            let changes = link.receive().await?;
+            if term.is_some() && continuity::mark_of(&retry(source, heartbeat::position).await?).term != term {
+                return Ok(());
+            }
+            link.replay(changes).await?;
             link.maintain().await?;
             progress.report(link.lag());
             link.pace().await;
         }
     };
     tokio::select! {
-        failed = Box::pin(heartbeats.during(replicate)) => failed,
-        never = Box::pin(users::follow(source, destination)) => Ok(never),
+        ended = Box::pin(heartbeats.during(replicate)) => ended,
+        never = Box::pin(users::follow(source, destination)) => match never {},
     }
 }
 

@@ -41,6 +41,13 @@ pub fn has_lost_writes(mark: SourceMark, revision: i64, source: &RestoreStatusRe
     }
 }
 
+/// Returns whether the terms leave open that `source` has all of a standby at `revision` with `mark`. The standby's last
+/// revisions may be from a later term, or may have been lost. The mark must stay until a comparison of all keys has told.
+pub fn needs_comparison(mark: SourceMark, revision: i64, source: &RestoreStatusResponse) -> bool {
+    let is_other_term = mark.term.is_some() && mark.term != mark_of(source).term;
+    is_other_term && !end_of_term(mark, source).is_ok_and(|end| end >= revision)
+}
+
 /// Fails unless the history of `source` includes all of a standby at `revision` with `mark`. A restore is part of that
 /// history, and has saved the state that it replaced.
 pub fn check_refill(mark: Option<SourceMark>, revision: i64, source: &RestoreStatusResponse) -> Result<(), Doubt> {
@@ -165,6 +172,8 @@ mod tests {
         ] {
             assert_eq!(has_lost_writes(mark, 55, &source), is_lost, "{case}");
             assert_eq!(check_refill(Some(mark), 55, &source), refill, "{case}");
+            let is_proven = refill.is_ok() || case == "recovered";
+            assert_eq!(needs_comparison(mark, 55, &source), !is_proven, "{case}");
         }
         assert_eq!(check_refill(None, 55, &source(900, &[SEEN])), Err(Unknown));
     }
