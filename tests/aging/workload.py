@@ -14,7 +14,14 @@ from lib.members import Member
 from lib.rpc import Message, compressible, prefix
 
 from .archive import STAND_INS_MAX, Changes
-from .cluster import ENTRIES_PER_FLUSH, PASSWORD, STEP_SECONDS_MAX, Cluster, Session, metrics
+from .cluster import (
+    ENTRIES_PER_FLUSH,
+    PASSWORD,
+    STEP_SECONDS_MAX,
+    Cluster,
+    Session,
+    metrics,
+)
 
 # The MANIFEST records the first and last key of each file, so long keys age it faster.
 KEY_BYTES = 1000

@@ -10,7 +10,17 @@ from lib.kube import launcher, pod_logs, tools
 from lib.kube.kubectl import kubectl
 from lib.kube.node import LOGS, Node
 
-from . import compose, faults, objects, options, recovery, rendering, restore, scaling, upgrades
+from . import (
+    compose,
+    faults,
+    objects,
+    options,
+    recovery,
+    rendering,
+    restore,
+    scaling,
+    upgrades,
+)
 
 PARTS: dict[str, Callable[..., None]] = {
     "rendering": rendering.test,

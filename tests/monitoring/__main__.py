@@ -4,6 +4,7 @@ import json
 import os
 import re
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 from availability.cluster import CLIENT_PORT, Machine
@@ -21,7 +22,8 @@ RULES = (REPOSITORY / "deploy/prometheus/dipper.rules.yml").read_text()
 def main(dipper: str, prometheus: str, *selected: str) -> int:
     check(os.getpid() == 1, "the scenarios change mounts and routes, so they must run in a sandbox")
     is_real_time = selected == (unattended.__name__,)
-    sizes = {unattended: 3} if is_real_time else {**SCENARIOS, protections: 3, shared_archive: 1}
+    shortened = {**SCENARIOS, protections: 3, shared_archive: 1}
+    sizes: dict[Callable[[Stage], None], int] = {unattended: 3} if is_real_time else shortened
     known = {scenario.__name__: scenario for scenario in sizes}
     check(set(selected) <= set(known), f"the scenarios are {', '.join(known)}")
     set_up_router()

@@ -113,7 +113,7 @@ def break_all(stage: Stage, services: Services) -> None:
     run("openssl", "x509", "-in", "ca.crt", "-key", "ca.key", "-days", "13", "-out", "ca.crt", cwd=files)
     (files / "archive/dipper-verified").write_text(f"passed {int(start) - 37 * 3600}\n")
     (files / "backups/dipper-1-20200101T000000Z.db").write_text("damaged")
-    command = [stage.dipperctl, "snapshot", "verify", "--record", f"--backup-dir={files}/backups"]
+    command = [str(stage.dipperctl), "snapshot", "verify", "--record", f"--backup-dir={files}/backups"]
     check(subprocess.run(command, capture_output=True, check=False).returncode == 1, "a damaged backup passes")
     make_read_only(stage, files / "archive")
     make_read_only(stage, files / "backups")

@@ -433,7 +433,7 @@ mod tests {
                 let mut page = respond.send_response(head, false).unwrap();
                 page.send_data(Bytes::from("<html>Bad Gateway</html>"), true).unwrap();
             }
-            std::future::pending().await
+            std::future::pending::<()>().await;
         };
         let error = tokio::select! {
             watcher = client.watch("key").into_future() => watcher.err().unwrap(),

@@ -133,7 +133,7 @@ impl<'a, S: Site> Fill<'a, S> {
             let mark = self.check_continuity(source).await?;
             self.load(state, standby, endpoints(source), mark).await?;
             let heartbeats = Heartbeats::new(source, &self.destination).await?;
-            heartbeats.during(self.replay(source, Rc::clone(&spool))).await
+            Box::pin(heartbeats.during(self.replay(source, Rc::clone(&spool)))).await
         };
         tokio::select! {
             filled = Box::pin(fill) => filled,

@@ -6,7 +6,7 @@
 
 use host::snapshots::Import;
 use proto::{
-    node::{RestoreRecord, SourceMark},
+    node::{Lineage, RestoreRecord, SourceMark},
     restore::RestoreStatusResponse,
 };
 
@@ -26,7 +26,7 @@ pub fn mark_of(status: &RestoreStatusResponse) -> SourceMark {
     SourceMark {
         id: header.cluster_id,
         revision: header.revision,
-        term: lineage.map(|lineage| lineage.last_term()).filter(|term| term.id != 0),
+        term: lineage.map(Lineage::last_term).filter(|term| term.id != 0),
         forced_ms: lineage.map_or(0, |lineage| lineage.forced_ms),
     }
 }
@@ -107,10 +107,7 @@ fn end_of_term(mark: SourceMark, source: &RestoreStatusResponse) -> Result<i64, 
 
 #[cfg(test)]
 mod tests {
-    use proto::{
-        etcdserverpb::ResponseHeader,
-        node::{Lineage, TermStart},
-    };
+    use proto::{etcdserverpb::ResponseHeader, node::TermStart};
 
     use super::{Doubt::*, *};
 
