@@ -57,7 +57,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--faults", nargs="+", choices=["all", *FAULTS], help="these faults, instead of the seed's")
     parser.add_argument("--bugs", nargs="*", choices=BUGS, help="check that these injected bugs, or all, are rejected")
     parser.add_argument("--jobs", type=int, default=1, metavar="N", help="runs at a time")
-    parser.add_argument("--keep", action="store_true", help="also keep the logs and histories of runs that pass")
+    parser.add_argument("--keep", action="store_true", help="keep the logs and histories of all runs")
     options = parser.parse_args()
     if options.runs < 1:
         parser.error("--runs must be at least 1")
@@ -94,8 +94,9 @@ def is_rejected(options: argparse.Namespace, bug: str) -> bool:
     """Returns whether etcd's checks find a violation with the bug, and none in the same run without it."""
     traffic, faults = BUGS[bug]
     mutant = options.dipper.resolve().with_name("dipper-mutant")
+    dipperctl = mutant.with_name("dipperctl")
     for seed in range(options.seed, options.seed + SEEDS_PER_BUG_MAX):
-        trial = Trial("dipper", seed, traffic, "high", faults, 10_000, mutant, mutant, mutant.with_name("dipperctl"), bug)
+        trial = Trial("dipper", seed, traffic, "high", faults, 10_000, mutant, mutant, dipperctl, bug)
         if run(trial, options.keep).rejections():
             # A name that no bug has enables none.
             return not run(dataclasses.replace(trial, bug=f"without-{bug}"), options.keep).problem
@@ -115,7 +116,8 @@ def run(trial: Trial, keeps_files: bool) -> Outcome:
     lines = [f"{trial.title} ({plan}; {time.monotonic() - started:.0f} s): {result}"]
     if outcome.counts:
         lines.append(", ".join(f"{count} {name}" for name, count in outcome.counts.items()))
-    if outcome.problem or keeps_files:
+    is_expected = trial.bug in BUGS and outcome.rejections()
+    if keeps_files or (outcome.problem and not is_expected):
         lines.append(f"see {trial.directory}")
     else:
         shutil.rmtree(trial.directory)

@@ -61,7 +61,7 @@ def freeze(scene: Scene) -> None:
 
 
 def partition(scene: Scene) -> None:
-    """Cuts a member's links to its peers in one or both directions, or one link of the leader. Clients reach everyone."""
+    """Cuts a member's peer links in one or both directions, or one link of the leader. Clients reach all members."""
     victim, leader = scene.pick_victim(), scene.cluster.leader()
     links = links_between([victim.peer_address], [peer.peer_address for peer in scene.peers_of(victim)])
     shapes = {
