@@ -313,7 +313,7 @@ groups:
           summary: "{{ $labels.job }}: the cluster is closed until a restore finishes, so its clients get `no leader`"
           description: >-
             Run `dipperctl doctor` as root. It names the backup, and says whether the cluster finishes the restore itself, or
-            which command does (docs/reference/failures.md#during-a-restore).
+            which command does (docs/reference/restores.md#during-a-restore).
 
       - alert: dipperLeasesCannotExpire
         expr: max without (instance) (dipper_leases_postponed) > 0
@@ -459,7 +459,7 @@ groups:
           summary: "{{ $labels.job }}: the standby was last current {{ $value | humanizeDuration }} ago"
           description: >-
             A failover would lose the source's later writes. Check the source, and `journalctl -u dipper-follow`
-            (docs/operate/migrate.md#run-follow-as-a-service).
+            (docs/operate/standby.md#run-follow-as-a-service).
 
       - alert: dipperGuardInactive
         expr: dipper_guard_has_quorum == 0 or dipper_guard_gaps > 0 or up{job=~".*dipper-guard.*"} == 0
@@ -483,4 +483,4 @@ groups:
           summary: "{{ $labels.job }}: --hold-cluster-version has kept the cluster on its old version for a week"
           description: >-
             The features of the new version are off, and the next upgrade needs it. Unless you may still roll back, remove the
-            flag (docs/operate/deploy.md#hold-the-cluster-version).
+            flag (docs/operate/upgrade.md#hold-the-cluster-version).

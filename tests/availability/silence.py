@@ -1,6 +1,5 @@
 """A member that goes silent under the API server's client settings, and events in which the guard must cut nothing."""
 
-import re
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -16,7 +15,7 @@ from .network import WORK, drop_packets, links_between
 # An election is lost after 10 s without a renewal, which can be due 2 s after the fault.
 SILENT_SECONDS = 15
 STALL_SECONDS = 3
-RECIPE_PAGE = REPOSITORY / "docs/operate/load-balancers.md"
+RECIPE = REPOSITORY / "deploy/haproxy.cfg"
 
 
 def events() -> dict[str, Event]:
@@ -93,10 +92,10 @@ def guard_log(host: Application, logs: Path) -> Path:
 
 @contextmanager
 def local_haproxy(host: Application, machines: list[Machine], logs: Path) -> Iterator[None]:
-    """Runs HAProxy on a client's host, with the configuration of the manual."""
-    (recipe,) = re.findall(r"^```haproxy\n(.*?)^```", RECIPE_PAGE.read_text(), re.MULTILINE | re.DOTALL)
-    check(recipe.count("10.0.0.") == len(machines), f"the manual's recipe is not for {len(machines)} members")
-    check(f"port {METRICS_PORT}" in recipe, "the manual's recipe checks another port")
+    """Runs HAProxy on a client's host, with the shipped configuration."""
+    recipe = RECIPE.read_text()
+    check(recipe.count("10.0.0.") == len(machines), f"{RECIPE} is not for {len(machines)} members")
+    check(f"port {METRICS_PORT}" in recipe, f"{RECIPE} checks another port")
     for number, machine in enumerate(machines, 1):
         recipe = recipe.replace(f"10.0.0.{number}:", f"{machine.address}:")
     path = WORK / f"{host.name}.cfg"

@@ -191,6 +191,23 @@ fn spellings_of_etcd_mean_the_same_as_the_usual_ones() {
 }
 
 #[test]
+fn drain_delay_is_auto_unless_a_duration_is_given() {
+    for (settings, expected) in [
+        (Settings::default(), "Auto(10s)"),
+        (Settings::flag("drain-delay", Some("auto")), "Auto(10s)"),
+        (Settings::variable("drain-delay", "auto"), "Auto(10s)"),
+        (Settings::file("drain-delay: auto"), "Auto(10s)"),
+        (Settings::flag("drain-delay", Some("10s")), "Given(10s)"),
+        (Settings::file("drain-delay: 0"), "Given(0ns)"),
+    ] {
+        let (config, _) = settings.parse().unwrap();
+        assert_eq!(format!("{:?}", config.drain_delay), expected, "{settings:?}");
+    }
+    let refusal = Settings::flag("drain-delay", Some("automatic")).parse().unwrap_err();
+    assert!(refusal.contains("a duration such as"), "{refusal}");
+}
+
+#[test]
 fn forgotten_unit_in_a_file_is_refused_or_for_keys_of_etcd_logged() {
     let refusal = Settings::file("drain-delay: 10").parse().unwrap_err();
     assert!(refusal.contains("Use a unit, as in 10s"), "{refusal}");

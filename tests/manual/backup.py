@@ -1,4 +1,4 @@
-"""Follows docs/operate/backup.md, and the snapshots of recover.md and migrate.md. A shared directory is the bucket."""
+"""Follows docs/operate/backup.md, restore.md, and the snapshots of recover.md and migrate.md. A shared directory is the bucket."""
 
 import re
 
@@ -7,7 +7,7 @@ from lib.common import check, check_refused, wait_for, wait_until
 from . import deploy
 from .cluster import SETTINGS, Cluster
 from .hosts import SHARE
-from .page import BACKUP, MOVE, RECOVER
+from .page import BACKUP, MOVE, RECOVER, RESTORE
 
 BUCKET = BACKUP.block("Archive every change").split("ETCD_BACKUP_TO=")[1].split()[0]
 ARCHIVE = f"{SHARE}/archive"
@@ -17,12 +17,12 @@ STEP = 1_000_000_000
 
 def restore(cluster: Cluster, expected: str, command: str | None = None) -> None:
     """Restores the running cluster from the workstation."""
-    cluster.workstation.run(f"{command or BACKUP.block('Restore a cluster')} --yes")
+    cluster.workstation.run(f"{command or RESTORE.block('Restore a snapshot')} --yes")
     cluster.check_value(expected)
 
 
 def restore_stopped(cluster: Cluster, expected: str) -> None:
-    show_revision, move_aside, from_file, start = BACKUP.blocks("Restore stopped members", 4)
+    show_revision, move_aside, from_file, start = RESTORE.blocks("Restore stopped members", 4)
     # The command fails if a member is down, but still shows the others.
     shown = re.findall(r'"Revision" : (\d+)', cluster.workstation.run(f"{show_revision} || true"))
     highest = max([0, *map(int, shown)])
@@ -36,7 +36,7 @@ def restore_stopped(cluster: Cluster, expected: str) -> None:
 
 def save(cluster: Cluster, value: str) -> None:
     cluster.put(value)
-    cluster.workstation.run(BACKUP.block("Back up"))
+    cluster.workstation.run(BACKUP.block("Save a snapshot"))
     cluster.workstation.send("backup.db", cluster.hosts)
 
 
@@ -109,10 +109,10 @@ def restore_to_time(cluster: Cluster) -> None:
     verify = as_archive_reader(BACKUP.block("Check the archive"), ARCHIVE)
     workstation.run(verify)
     running, separate = (
-        block.replace('"2026-12-20 10:00:00Z"', between) for block in BACKUP.blocks("Restore to a point in time", 2)
+        block.replace('"2026-12-20 10:00:00Z"', between) for block in RESTORE.blocks("Restore to a point in time", 2)
     )
     workstation.run(as_archive_reader(separate, ARCHIVE))
-    workstation.run(f"sudo chown -R ops restored; {BACKUP.inline('dipper --data-dir')} >restored.log 2>&1 &")
+    workstation.run(f"sudo chown -R ops restored; {RESTORE.inline('dipper --data-dir')} >restored.log 2>&1 &")
     read = f"env -i dipperctl --user root:{deploy.PASSWORD} get key --print-value-only"
     value = wait_for("the separate member", lambda: workstation.run(read), timeout=60, interval=0.1)
     check(value == "archived", f"the separate member has {value!r}")
@@ -139,5 +139,5 @@ def move_back_to_etcd(cluster: Cluster) -> None:
 def save_etcd(cluster: Cluster) -> None:
     # etcd's snapshot has only the writes that this member has applied.
     Cluster(cluster.workstation, cluster.hosts[:1]).put("of-etcd")
-    cluster.workstation.run(MOVE.block("Restore a snapshot of etcd"))
+    cluster.workstation.run(MOVE.blocks("Migrate with downtime", 2)[0])
     cluster.workstation.send("backup.db", cluster.hosts)

@@ -1,24 +1,24 @@
-"""Follows docs/operate/migrate.md. The Rust tests in `move_recovery` also run its recovery commands after real failures."""
+"""Follows docs/operate/standby.md and migrate.md. The Rust tests in `move_recovery` also run the recovery of a move."""
 
 from lib.common import check, check_refused, wait_until
 
 from . import backup, deploy
 from .cluster import SETTINGS, Cluster
 from .hosts import SHARE
-from .page import MOVE
+from .page import MOVE, STANDBY
 
 ARCHIVE = f"{SHARE}/destination"
+# Each page must set its variables itself.
+UNSET = "unset ETCDCTL_CACERT ETCDCTL_CERT ETCDCTL_KEY SOURCE DESTINATION DEST_FLAGS"
 
 
 def follow(source: Cluster, destination: Cluster) -> None:
     workstation = source.workstation
     source.put("copied")
-    # The page must set the credentials itself.
-    workstation.run(f"unset ETCDCTL_CACERT ETCDCTL_CERT ETCDCTL_KEY\n{MOVE.block('Before you start')}")
     for host in destination.hosts:
         host.append(SETTINGS, f"ETCD_BACKUP_TO={ARCHIVE}\n")
     destination.restart()
-    workstation.run(f"{MOVE.block('Follow')} >follow.log 2>&1 &")
+    workstation.run(f"{UNSET}\n{STANDBY.block('Start a standby')} >follow.log 2>&1 &")
     destination.await_value("copied")
     source.put("followed")
     destination.await_value("followed")
@@ -27,6 +27,7 @@ def follow(source: Cluster, destination: Cluster) -> None:
 
 def switch(source: Cluster, destination: Cluster) -> None:
     workstation = source.workstation
+    workstation.run(f"{UNSET}\n{MOVE.block('Before you start')}")
     check_refused(lambda: workstation.run(MOVE.block("Verify")), "follow")
     workstation.run(MOVE.block("Reopen the source"))
     source.put("moved")
@@ -43,7 +44,7 @@ def migrate_with_downtime(cluster: Cluster) -> None:
     """Restores etcd's snapshot, and runs Dipper with etcd's unit, user and settings."""
     for host in cluster.hosts:
         host.run("sudo mv /var/lib/etcd /var/lib/etcd-old")
-        restore = MOVE.block("Migrate with downtime").replace("--name m1", f"--name {host.name}")
+        restore = MOVE.blocks("Migrate with downtime", 2)[1].replace("--name m1", f"--name {host.name}")
         host.run(restore.replace("10.0.0.1", host.address, 1))
         host.run("sudo chown -R etcd: /var/lib/etcd")
         host.run("sudo sed -i s,/test/bin/etcd,/usr/bin/dipper, /etc/systemd/system/etcd.service")
@@ -62,11 +63,11 @@ def follow_archive(source: Cluster, standby: Cluster) -> None:
     wait_until("the archive's first snapshot", lambda: backup.archived_revisions(source, ARCHIVE))
     backup.await_archived(source, ARCHIVE, source.put("standby"))
     workstation.run("DESTINATION=$SOURCE")
-    workstation.run(f"{backup.as_archive_reader(MOVE.block('Follow an archive'), ARCHIVE)} >follow.log 2>&1 &")
+    workstation.run(f"{backup.as_archive_reader(STANDBY.block('Follow an archive'), ARCHIVE)} >follow.log 2>&1 &")
     standby.await_value("standby")
     source.put("last")
     standby.await_value("last")
     workstation.run("sudo kill -9 $!; wait $! || true")
     source.on_all("sudo systemctl kill dipper")
-    workstation.run(backup.as_archive_reader(MOVE.block("When the source is lost"), ARCHIVE))
+    workstation.run(backup.as_archive_reader(STANDBY.block("Fail over"), ARCHIVE))
     standby.put("open")

@@ -44,23 +44,14 @@ def commands(transcript: str) -> str:
     return "\n".join(re.findall(r"^ *\$ (.*)", transcript.replace("\\\n", ""), re.MULTILINE))
 
 
-# The packages suite runs "Upgrade" with a real package.
-DEPLOY = Page("deploy", left_out=["Configure the tool", "Upgrade"])
+# The packages suite runs upgrade.md with a real package, and the tests of `dipperctl undo` run undo.md.
+DEPLOY = Page("deploy")
 MEMBERSHIP = Page("membership", left_out=["Diverged data"])
-BACKUP = Page("backup", left_out=["Set up encryption", "Restore and decrypt"])
-RECOVER = Page(
-    "recover",
-    left_out=[
-        "Recover a lost quorum",
-        # The tests of `dipperctl undo` run the rest.
-        "Find the mistake",
-        "Undo it",
-        "After a compaction",
-        "Resume",
-        "A Kubernetes namespace",
-    ],
-)
-MOVE = Page("migrate")
+BACKUP = Page("backup", left_out=["Set up encryption", "Decrypt a backup"])
+RESTORE = Page("restore")
+RECOVER = Page("recover", left_out=["Recover a lost quorum"])
+STANDBY = Page("standby")
+MOVE = Page("migrate", left_out=["Replace etcd's image or package"])
 # tests/kubernetes passes the API servers' flag.
 SPLIT = Page("split", left_out=["Prepare an API server"])
-PAGES = DEPLOY, MEMBERSHIP, BACKUP, RECOVER, MOVE, SPLIT
+PAGES = DEPLOY, MEMBERSHIP, BACKUP, RESTORE, RECOVER, STANDBY, MOVE, SPLIT

@@ -17,7 +17,7 @@ def follow(source: Cluster, destination: Cluster) -> None:
     # The page must set its variables itself.
     workstation.run("unset ETCDCTL_CACERT ETCDCTL_CERT ETCDCTL_KEY SOURCE DESTINATION DEST_FLAGS")
     workstation.run(SPLIT.block("Choose a resource"))
-    name_destination, keep_following = SPLIT.blocks("Make a following cluster", 2)
+    name_destination, keep_following = SPLIT.blocks("Copy the resource", 2)
     destination.restart()
     workstation.run(name_destination)
     workstation.run(f"{keep_following} >follow.log 2>&1 &")

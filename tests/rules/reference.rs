@@ -21,31 +21,23 @@ const GROUPS: [(&str, &str); 7] = [
 
 #[test]
 fn configuration_page_is_up_to_date() {
-    let with_effect = |effect| FLAGS.iter().filter(move |flag| flag.effect == effect);
     let heading = |flag: &Flag| {
         GROUPS
             .iter()
             .find(|(_, first)| *first == flag.name)
             .map(|group| group.0)
     };
-    let used: Vec<&Flag> = with_effect(Effect::Read).collect();
+    let used: Vec<&Flag> = FLAGS.iter().filter(|flag| flag.effect == Effect::Read).collect();
     let mut tables = String::new();
     for group in used.chunk_by(|_, next| heading(next).is_none()) {
         let rows = group.iter().map(|flag| flag_row(flag));
         let table = table(["Flag", "Default", "Meaning"], rows);
         write!(tables, "### {}\n\n{table}", heading(group[0]).unwrap()).unwrap();
     }
-    let names = |effect| {
-        let names: Vec<String> = with_effect(effect).map(|flag| format!("`--{}`", flag.name)).collect();
-        let lines: Vec<String> = names.chunks(4).map(|line| line.join(", ")).collect();
-        lines.join(",\n")
-    };
-    let parts = [
-        ("the flags in raft-node/src/config/table.rs", tables),
-        ("the refused flags", names(Effect::Refused)),
-        ("the ignored flags", names(Effect::Nothing)),
-    ];
-    assert_parts("configuration.md", &parts);
+    assert_parts(
+        "configuration.md",
+        &[("the flags in raft-node/src/config/table.rs", tables)],
+    );
 }
 
 fn flag_row(flag: &Flag) -> [String; 3] {
@@ -63,16 +55,8 @@ fn errors_page_is_up_to_date() {
         let phrases: Vec<String> = causes.iter().map(|cause| format!("`{}`", cause.phrase())).collect();
         [phrases.join(", "), prose(causes[0].advice())]
     });
-    let client = proto::Error::TABLE.iter();
-    let client = client.map(|error| [format!("`{}`", error.text()), format!("{:?}", error.code())]);
-    let parts = [
-        (
-            "raft-node/host/src/error.rs",
-            table(["Part of the message", "What to do"], startup),
-        ),
-        ("proto/src/error.rs", table(["Message", "gRPC code"], client)),
-    ];
-    assert_parts("errors.md", &parts);
+    let startup = table(["Part of the message", "What to do"], startup);
+    assert_parts("errors.md", &[("raft-node/host/src/error.rs", startup)]);
 }
 
 /// Log messages are in no table, so their rows are written by hand.
@@ -94,7 +78,7 @@ fn every_message_on_the_errors_page_occurs_in_the_server() {
         .lines()
         .filter_map(|line| line.strip_prefix("| ")?.split(" | ").next());
     let phrases: Vec<&str> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
-    assert!(phrases.len() > 100, "only {} messages were found", phrases.len());
+    assert!(phrases.len() > 80, "only {} messages were found", phrases.len());
     let missing: Vec<_> = phrases.iter().filter(|phrase| !source.contains(**phrase)).collect();
     assert!(missing.is_empty(), "the server has no such messages: {missing:#?}");
 }

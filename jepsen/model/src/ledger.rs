@@ -16,7 +16,7 @@ use crate::{
     world::{Disk, World},
 };
 
-/// A way to lose an acknowledged write. `docs/internals/architecture.md` describes each under its [name](Self::name).
+/// A way to lose an acknowledged write. `docs/start/guarantees.md` describes each under its [name](Self::name).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Loss {
     UnwitnessedRollback,

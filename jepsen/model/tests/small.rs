@@ -76,9 +76,11 @@ fn manual_lists_exactly_the_losses_that_the_model_reaches() {
     });
     assert!(losses.is_subset(&reached.collect()));
 
-    let page = include_str!("../../../docs/internals/architecture.md");
+    let page = include_str!("../../../docs/start/guarantees.md");
     let (_, section) = page.split_once("# How an acknowledged write can be lost\n").unwrap();
     let lines = section.lines().take_while(|line| !line.starts_with('#'));
-    let listed = lines.filter_map(|line| Some(line.strip_prefix("| `")?.split_once('`')?.0));
+    // The last cell of a row has its names.
+    let cells = lines.filter_map(|line| line.strip_suffix('|')?.rsplit('|').next());
+    let listed = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2));
     assert_eq!(listed.collect::<BTreeSet<_>>(), losses);
 }

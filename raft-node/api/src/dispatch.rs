@@ -75,7 +75,7 @@ pub(crate) fn dispatch<M: Admin>(
 }
 
 const DOWNGRADE: Error =
-    Error::Unimplemented("dipper does not use the downgrade API; see docs/operate/deploy.md#upgrade");
+    Error::Unimplemented("dipper does not use the downgrade API; see docs/operate/upgrade.md#roll-back");
 
 /// Decodes the request and calls its handler, in one of the forms that `rpc/table.rs` describes.
 macro_rules! invoke {

@@ -95,7 +95,7 @@ causes! {
         "Use an empty directory, or migrate etcd's data; see docs/operate/migrate.md. If a member's directory has \
          only lost its FORMAT file, restore that",
     Newer "written by a newer dipper"
-        "Start the newer version, because a rollback is no longer possible; see docs/operate/deploy.md#upgrade",
+        "Start the newer version, because a rollback is no longer possible; see docs/operate/upgrade.md#roll-back",
     OtherMember "belongs to another member" "Check --data-dir, --wal-dir, --name and --initial-cluster",
     WalDirOrphan "holds the log of a member whose data directory is gone" LOST,
     Amnesia "was in this cluster before with another data directory" LOST,

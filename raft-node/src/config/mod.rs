@@ -471,15 +471,13 @@ fn derived_timing(values: &Values) -> replica::Derived {
     }
 }
 
+/// The delay of `--drain-delay=auto`. A load balancer that needs 3 failed checks, 2 s apart, notices within it.
+const DRAIN_DELAY_AUTO: Duration = Duration::from_secs(10);
+
 fn drain_delay(values: &Values) -> Result<DrainDelay, StartError> {
-    let (delay, is_given) = (
-        values.read("drain-delay", values::delay)?,
-        values.get("drain-delay").given,
-    );
-    Ok(if is_given {
-        DrainDelay::Given(delay)
-    } else {
-        DrainDelay::Default(delay)
+    values.read("drain-delay", |text| match text {
+        "auto" => Ok(DrainDelay::Auto(DRAIN_DELAY_AUTO)),
+        text => values::delay(text).map(DrainDelay::Given),
     })
 }
 

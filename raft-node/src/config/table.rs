@@ -94,7 +94,7 @@ impl Flag {
             Kind::Switch
         } else if LISTS.contains(&self.name) {
             Kind::List
-        } else if self.default.len() > 1 && duration(self.default).is_ok() {
+        } else if self.name == "drain-delay" || (self.default.len() > 1 && duration(self.default).is_ok()) {
             Kind::Time
         } else {
             Kind::Text
@@ -184,7 +184,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "force-new-cluster" "false"
         "Force a one-member cluster from this member's data after permanent quorum loss; see docs/operate/recover.md#--force-new-cluster";
     Read "hold-cluster-version" "false"
-        "Keep the cluster at the last release's formats, so that all members can be rolled back; see docs/operate/deploy.md#hold-the-cluster-version";
+        "Keep the cluster at the last release's formats, so that all members can be rolled back; see docs/operate/upgrade.md#hold-the-cluster-version";
     Read "heartbeat-interval" "30" "Milliseconds between leader heartbeats; if unset, raised on a slow network. Leave it unset; see docs/reference/limits.md#timing";
     Read "election-timeout" "500"
         "Milliseconds without a leader before an election; if unset, at least 5 heartbeats and 4 round trips. Leave it unset; see docs/reference/limits.md#timing";
@@ -193,7 +193,7 @@ pub const FLAGS: &[Flag] = flags! {
     Read "max-concurrent-streams" "100000" "Maximum concurrent requests per client connection; a small memory budget lowers it";
     Read "grpc-keepalive-interval" "2h" "Idle time after which a client is pinged (0: never)";
     Read "grpc-keepalive-timeout" "20s" "Time to wait for a ping response before closing the connection (0: no pings)";
-    Read "drain-delay" "10s" "Time that a member fails readiness before it disconnects its clients: on a zone drain, on its removal behind a load balancer, and on SIGTERM if this flag is set, even to its default; see docs/operate/load-balancers.md#stop-a-member";
+    Read "drain-delay" "auto" "Time that a member fails readiness before it disconnects its clients ('auto': 10s on a zone drain or a removal behind a load balancer, none on SIGTERM); see docs/operate/load-balancers.md#stop-a-member";
     Read "watch-progress-notify-interval" older "experimental-watch-progress-notify-interval" "10m"
         "Interval between progress notifications on idle watches";
     Read "memory-budget" "0" "Memory for caches, memtables and queues, such as 512MiB (0: about half of the usable memory); see docs/reference/limits.md#memory";
@@ -307,7 +307,7 @@ pub const FLAGS: &[Flag] = flags! {
     Nothing "pre-vote" "true" "pre-vote is always enabled";
     Nothing "initial-election-tick-advance" "true" "the first election takes no longer than any other";
     Nothing "downgrade-check-time" older "experimental-downgrade-check-time" "5s"
-        "the downgrade API is not needed; see docs/operate/deploy.md#upgrade";
+        "the downgrade API is not needed; see docs/operate/upgrade.md#roll-back";
     Nothing "raft-read-timeout" "5s" PEER_TIMEOUTS;
     Nothing "raft-write-timeout" "5s" PEER_TIMEOUTS;
 

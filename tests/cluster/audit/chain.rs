@@ -175,7 +175,7 @@ fn rotation_under_load_and_while_stopped_keeps_the_chain() {
 fn logrotate_with_the_settings_of_the_manual_keeps_the_chain() {
     let mut cluster = start(1, &[]);
     let (log, settings) = (log_of(&cluster, 0), cluster.directory().join("logrotate"));
-    let manual = include_str!("../../../docs/operate/secure.md");
+    let manual = testkit::manual::read("operate/secure.md");
     let block = manual
         .split("```text\n")
         .find_map(|block| block.strip_prefix("/var/log/dipper/audit.log {"));

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use testkit::{ctl::dipperctl_path, process::KillOnDrop};
+use testkit::{ctl::dipperctl_path, manual, process::KillOnDrop};
 
 use super::{
     cell::{Action, Ending, HUNG_AFTER, Outcome, Row},
@@ -224,9 +224,16 @@ pub fn run(scene: &Scene, row: &Row, line: &str) -> Outcome {
 /// Reads the commands from their page of the manual, which another test generates from `--help`.
 #[test]
 fn every_command_has_a_row() {
-    let page = include_str!("../../../docs/reference/commands.md");
-    let headings = page.lines().filter(|line| line.starts_with("##"));
-    let names: Vec<_> = headings.map(|line| line.trim_start_matches(['#', ' '])).collect();
+    let page = manual::read("reference/commands.md");
+    let mut names = Vec::new();
+    for row in page.lines().filter(|line| line.starts_with("| `")) {
+        let (command, rest) = row.trim_start_matches("| `").split_once("` |").unwrap();
+        names.push(command.to_owned());
+        let (subcommands, _) = rest.split_once('|').unwrap();
+        let subcommands = subcommands.split('`').skip(1).step_by(2);
+        names.extend(subcommands.map(|subcommand| format!("{command} {subcommand}")));
+    }
+    let names: Vec<&str> = names.iter().map(String::as_str).collect();
     assert!(names.contains(&"lease grant"), "{names:?}");
     let begins_with = |line: &str, name: &str| format!("{line} ").starts_with(&format!("{name} "));
     let rows = rows();

@@ -1,40 +1,40 @@
-//! Keeps the generated parts of the manual's reference pages up to date. `make docs` runs every test whose name ends
-//! with `page_is_up_to_date`, with `DIPPER_WRITE_DOCS` set.
+//! Reads the manual, and keeps the generated parts of its reference pages up to date. `make docs` runs every test whose
+//! name ends with `page_is_up_to_date`, with `DIPPER_WRITE_DOCS` set.
 
-use std::{fmt::Write as _, fs, path::Path};
+use std::{
+    fmt::Write as _,
+    fs,
+    path::{Path, PathBuf},
+};
 
 const END: &str = "<!-- End of generated text. -->";
 
-/// Fails unless the file `page` of `docs/reference` is `text`. With `DIPPER_WRITE_DOCS`, writes the file instead.
-pub fn assert_page(page: &str, text: &str) {
-    assert_edited(page, |_| text.to_owned());
+/// Returns the text of `page`, a path below the manual's directory. Unlike with `include_str!`, an edit of the page
+/// needs no rebuild.
+pub fn read(page: &str) -> String {
+    fs::read_to_string(path_of(page)).unwrap_or_else(|error| panic!("cannot read {page}: {error}"))
 }
 
-/// Like [`assert_page`], for a page that is partly written by hand. `parts` has the source and text of each generated
-/// part, which lies between two comments.
+fn path_of(page: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(page)
+}
+
+/// Fails unless the generated parts of the file `page` of `docs/reference` are up to date. With `DIPPER_WRITE_DOCS`,
+/// writes them instead. `parts` has the source and text of each part, which lies between two comments.
 pub fn assert_parts(page: &str, parts: &[(&str, String)]) {
-    assert_edited(page, |written| {
-        let mut page = written.to_owned();
-        for (source, text) in parts {
-            let start = format!("<!-- `make docs` generates this from {source}. -->");
-            let (before, rest) = page
-                .split_once(&start)
-                .unwrap_or_else(|| panic!("the page lacks {start}"));
-            let (_, after) = rest.split_once(END).unwrap_or_else(|| panic!("the page lacks {END}"));
-            page = format!("{before}{start}\n\n{}\n\n{END}{after}", text.trim());
-        }
-        page
-    });
-}
-
-fn assert_edited(page: &str, edit: impl FnOnce(&str) -> String) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../../docs/reference")
-        .join(page);
-    let written = fs::read_to_string(&path).unwrap_or_default();
-    let wanted = edit(&written);
+    let page_path = format!("reference/{page}");
+    let written = read(&page_path);
+    let mut wanted = written.clone();
+    for (source, text) in parts {
+        let start = format!("<!-- `make docs` generates this from {source}. -->");
+        let (before, rest) = wanted
+            .split_once(&start)
+            .unwrap_or_else(|| panic!("the page lacks {start}"));
+        let (_, after) = rest.split_once(END).unwrap_or_else(|| panic!("the page lacks {END}"));
+        wanted = format!("{before}{start}\n\n{}\n\n{END}{after}", text.trim());
+    }
     if std::env::var_os("DIPPER_WRITE_DOCS").is_some() {
-        fs::write(&path, wanted).unwrap();
+        fs::write(path_of(&page_path), wanted).unwrap();
         return;
     }
     let difference = wanted

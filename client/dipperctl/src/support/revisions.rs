@@ -6,7 +6,7 @@ use host::snapshots::Import;
 use crate::output::print_note;
 
 /// The advice if the data or the archive already has long revisions.
-const SHORTEN: &str = "If you run such a client, see \"Shorten long revisions\" in docs/operate/backup.md";
+const SHORTEN: &str = "If you run such a client, see \"Shorten long revisions\" in CHANGELOG.md";
 
 /// Returns the parser of `--bump-above`.
 pub fn parser() -> RangedI64ValueParser {

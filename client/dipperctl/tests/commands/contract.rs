@@ -1,17 +1,17 @@
-//! Generates docs/reference/contract.md, which lists whether Dipper supports each RPC, flag, command and metric of etcd 3.7, by
-//! probing a running cluster and the binaries.
-//!
-//! With `DIPPER_WRITE_DOCS=1` the test writes the page. Otherwise it checks that the page is up to date.
+//! Generates the tables of docs/reference/contract.md, which list the RPCs, flags, commands and metrics of etcd 3.7 that
+//! Dipper does not support, by probing a running cluster and the binaries.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt::Write as _,
     process::Command,
 };
 
 use api::rpc::Rpc;
 use raft_node::config::{Effect, FLAGS};
-use testkit::{http::ask, manual::assert_page};
+use testkit::{
+    http::ask,
+    manual::{assert_parts, prose, table},
+};
 
 use super::members::{DIPPERCTL, Members};
 
@@ -27,18 +27,29 @@ fn rows(text: &'static str) -> impl Iterator<Item = (&'static str, Option<&'stat
     })
 }
 
-fn row(page: &mut String, name: &str, why_not: Option<&str>) {
-    let support = why_not.map_or("yes".to_owned(), |why| format!("no: {why}"));
-    writeln!(page, "| {name} | {support} |").unwrap();
-}
+/// The names that Dipper does not support, grouped by the reason.
+#[derive(Default)]
+struct Gaps(Vec<(String, Vec<String>)>);
 
-fn table(page: &mut String, heading: &str, column: &str) {
-    write!(page, "\n## {heading}\n\n| {column} | Dipper |\n|---|---|\n").unwrap();
+impl Gaps {
+    /// Adds `name` unless it is supported.
+    fn add(&mut self, name: &str, why_not: Option<&str>) {
+        let Some(why) = why_not else { return };
+        let name = format!("`{name}`");
+        match self.0.iter_mut().find(|(reason, _)| reason == why) {
+            Some((_, names)) => names.push(name),
+            None => self.0.push((why.to_owned(), vec![name])),
+        }
+    }
+
+    fn table(&self, heading: &str) -> String {
+        let rows = self.0.iter().map(|(why, names)| [names.join(", "), prose(why)]);
+        table([heading, "Reason"], rows)
+    }
 }
 
 /// Returns the reason for each unsupported RPC, by its method in lower case.
-fn calls(page: &mut String, members: &Members) -> BTreeMap<String, String> {
-    table(page, "Calls", "gRPC");
+fn calls(gaps: &mut Gaps, members: &Members) -> BTreeMap<String, String> {
     let mut unsupported = BTreeMap::new();
     for rpc in Rpc::ALL.iter().filter(|rpc| !rpc.service().starts_with("dipper.")) {
         // Probe only unary RPCs. The streaming, lock and election RPCs are known to be supported, and calling them
@@ -53,30 +64,21 @@ fn calls(page: &mut String, members: &Members) -> BTreeMap<String, String> {
             let body: serde_json::Value = serde_json::from_str(&response.lines[0]).unwrap();
             body["message"].as_str().unwrap().to_owned()
         });
-        row(
-            page,
-            &format!("`{}/{}`", rpc.service(), rpc.method()),
-            refusal.as_deref(),
-        );
+        gaps.add(&format!("{}/{}", rpc.service(), rpc.method()), refusal.as_deref());
         unsupported.extend(refusal.map(|why| (rpc.method().to_lowercase(), why)));
     }
     unsupported
 }
 
-fn flags(page: &mut String) {
-    table(page, "Server flags", "Flag of etcd 3.4 to 3.7");
-    for flag in FLAGS.iter().filter(|flag| !flag.is_own()) {
-        let name = format!("`--{}`", flag.name);
-        match flag.effect {
-            Effect::Read => row(page, &name, None),
-            Effect::Nothing => writeln!(page, "| {name} | accepted: {} |", flag.about).unwrap(),
-            Effect::Refused => writeln!(page, "| {name} | default value only: {} |", flag.about).unwrap(),
-        }
+fn flags(effect: Effect) -> Gaps {
+    let mut gaps = Gaps::default();
+    for flag in FLAGS.iter().filter(|flag| flag.effect == effect) {
+        gaps.add(&format!("--{}", flag.name), Some(flag.about));
     }
+    gaps
 }
 
-fn commands(page: &mut String, unsupported: &BTreeMap<String, String>) {
-    table(page, "Commands", "Command");
+fn commands(gaps: &mut Gaps, unsupported: &BTreeMap<String, String>) {
     for (line, why_not) in rows(COMMANDS) {
         let (flags, words): (Vec<_>, Vec<_>) = line.split(' ').partition(|word| word.starts_with("--"));
         let name = words.join(" ");
@@ -98,11 +100,11 @@ fn commands(page: &mut String, unsupported: &BTreeMap<String, String>) {
         );
         // dipperctl has such a command, but only for etcd clusters.
         let refusal = words.get(1).and_then(|command| unsupported.get(*command));
-        row(page, &format!("`{name}`"), why_not.or(refusal.map(String::as_str)));
+        gaps.add(&name, why_not.or(refusal.map(String::as_str)));
     }
 }
 
-fn metrics(page: &mut String, members: &Members) {
+fn metrics(members: &Members) -> Gaps {
     // Send a write and a read, because some metrics appear only after their first observation.
     members.post("kv/put", r#"{"key":"YQ=="}"#);
     members.post("kv/range", r#"{"key":"YQ=="}"#);
@@ -115,26 +117,29 @@ fn metrics(page: &mut String, members: &Members) {
         .join("\n");
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     let known: BTreeSet<_> = types.filter_map(|line| line.split(' ').next()).collect();
-    table(page, "Metrics", "Metric");
+    let mut gaps = Gaps::default();
     for (name, why_not) in rows(METRICS) {
         let is_exported = known.contains(name);
         assert!(
             is_exported != why_not.is_some(),
             "{name} is exported: {is_exported}, but contract/metrics says {why_not:?}"
         );
-        row(page, &format!("`{name}`"), why_not);
+        gaps.add(name, why_not);
     }
+    gaps
 }
 
 #[test]
 fn contract_page_is_up_to_date() {
     let members = Members::start();
-    let mut page = "# etcd 3.7 feature support\n\nA test generates this page from a running cluster and the binaries. \
-        [Compatibility](../start/compatibility.md) describes how\nthe supported features differ from etcd, and [Configuration](configuration.md) also lists Dipper's own flags.\n`defrag` and `etcdutl migrate` count as supported, but change nothing.\n"
-        .to_owned();
-    let unsupported = calls(&mut page, &members);
-    flags(&mut page);
-    commands(&mut page, &unsupported);
-    metrics(&mut page, &members);
-    assert_page("contract.md", &page);
+    let mut operations = Gaps::default();
+    let unsupported = calls(&mut operations, &members);
+    commands(&mut operations, &unsupported);
+    let parts = [
+        ("etcd's RPCs and commands", operations.table("Not supported")),
+        ("the refused flags", flags(Effect::Refused).table("Only the default")),
+        ("the ignored flags", flags(Effect::Nothing).table("Without effect")),
+        ("etcd's metrics", metrics(&members).table("Not exported")),
+    ];
+    assert_parts("contract.md", &parts);
 }

@@ -6,7 +6,7 @@ use std::{
     path::Path,
     process::{Command, Stdio},
     sync::{
-        Arc, OnceLock,
+        Arc, LazyLock, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     thread,
@@ -20,6 +20,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use testkit::{
     Kind,
     copies::add_lease_and_user,
+    manual,
     process::{KillOnDrop, all_text},
     request,
     text::assert_contains,
@@ -30,7 +31,8 @@ use super::{
     move_limits::Single,
 };
 
-const PAGE: &str = include_str!("../../../../docs/operate/migrate.md");
+static PAGES: LazyLock<String> =
+    LazyLock::new(|| manual::read("operate/migrate.md") + &manual::read("operate/standby.md"));
 
 /// The starts of the gRPC messages that close the source, reopen it and open the destination.
 const CLOSE_SOURCE: &[u8] = b"\0\0\0\0\x0e\x08\x01\x10";
@@ -192,26 +194,28 @@ impl Pair {
     }
 }
 
-/// Returns the heading and the commands of each section of the page that has any.
+/// Returns the heading and the commands of each section of the pages that has any.
 fn sections() -> impl Iterator<Item = (&'static str, String)> {
-    PAGE.split("\n#").filter_map(|section| {
+    PAGES.split("\n#").filter_map(|section| {
         let heading = section.lines().next()?.trim_start_matches(['#', ' ']);
-        let commands: Vec<_> = section.lines().filter_map(|line| line.strip_prefix("$ ")).collect();
+        let lines = section.lines().map(str::trim_start);
+        let commands: Vec<_> = lines.filter_map(|line| line.strip_prefix("$ ")).collect();
         (!commands.is_empty()).then(|| (heading, commands.join("\n")))
     })
 }
 
 #[test]
 fn every_section_of_the_move_guide_that_has_commands_is_tested() {
-    // tests/manual runs these.
+    // tests/manual runs these, except for the push of an image.
     let elsewhere = [
         "Before you start",
         "Switch",
-        "Follow",
-        "Follow an archive",
-        "When the source is lost",
-        "Restore a snapshot of etcd",
+        "Migrate with downtime",
+        "Replace etcd's image or package",
         "Move back to etcd",
+        "Start a standby",
+        "Follow an archive",
+        "Fail over",
     ];
     let others = sections().map(|(heading, _)| heading);
     let others: Vec<_> = others.filter(|heading| !elsewhere.contains(heading)).collect();
@@ -271,7 +275,7 @@ async fn source_stays_read_only_if_another_command_promoted_the_destination() {
     let (pair, trigger) = (Pair::start().await, Trigger::at(CLOSE_SOURCE));
     let mut moving = Moving::start(&trigger.relay(&pair.source, Link::Stalls), &pair.destination.url);
     wait_for_async("the triggering request", async || trigger.is_reached()).await;
-    assert_contains(&pair.run("When the source is lost", false), "is not lost");
+    assert_contains(&pair.run("Fail over", false), "is not lost");
     dipperctl(&["follow", "--end", "--force", &pair.destination.url]);
     pair.destination.client.put("b", "1").await.unwrap();
     trigger.released.set(()).unwrap();

@@ -135,7 +135,7 @@ async fn move_under_load(rate: u32, source: &Members, restored: impl FnOnce(&str
 
     let mut following = Following::start(&["--endpoints", &from, &to]);
     write_large_revisions(&client).await;
-    // etcd sends a long backlog slowly (see docs/operate/migrate.md), and the writers add to it meanwhile.
+    // etcd sends a long backlog slowly (see docs/operate/standby.md), and the writers add to it meanwhile.
     for round in 1.. {
         let reached = following.wait_for_catch_up(&client, &destination_client).await;
         let lag = revision(&client).await - reached;

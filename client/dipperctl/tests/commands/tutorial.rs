@@ -14,11 +14,10 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, getpgid, kill_process_group};
-use testkit::{http_get, ports::Port, programs};
+use testkit::{http_get, manual, ports::Port, programs};
 
 use super::members::wait_for;
 
-const PAGE: &str = include_str!("../../../../docs/start/tutorial.md");
 const MAKEFILE: &str = include_str!("../../../../Makefile");
 const CLUSTER_SCRIPT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/cluster");
 
@@ -91,7 +90,7 @@ impl Tutorial {
         symlink(programs::dipper().parent().unwrap(), target.join("debug")).unwrap();
         let ports: [Port; 6] = std::array::from_fn(|_| Port::reserve());
         let addresses = [0, 2, 4].map(|at| ports[at].address());
-        let mut page = PAGE.to_owned();
+        let mut page = manual::read("start/tutorial.md");
         // The kernel's ports could contain the page's, so the addresses are replaced in two passes.
         for (at, address) in ADDRESSES.iter().enumerate() {
             page = page.replace(address, &format!("<{at}>"));

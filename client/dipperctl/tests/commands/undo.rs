@@ -1,4 +1,4 @@
-//! `dipperctl undo`, reading the archive with `history` and `get --at`, and the commands of docs/operate/recover.md.
+//! `dipperctl undo`, reading the archive with `history` and `get --at`, and the commands of docs/operate/undo.md.
 
 mod named_archive;
 mod namespace;
@@ -15,12 +15,9 @@ use std::{
 use dipper_client::Client;
 use serde_json::{Value, json};
 use tempfile::TempDir;
-use testkit::{Cluster, Kind, http::ask, proxy::Proxy, text::assert_contains};
+use testkit::{Cluster, Kind, http::ask, manual, proxy::Proxy, text::assert_contains};
 
 use super::{archive::await_revision, members::DIPPERCTL};
-
-const PAGE: &str = include_str!("../../../../docs/operate/recover.md");
-const REFERENCE: &str = include_str!("../../../../docs/reference/dipperctl.md");
 
 /// One member, with a directory for its archive and for the commands' temporary files.
 struct Fixture {
@@ -508,6 +505,7 @@ async fn documented_undo_commands_work() {
     let member = Fixture::with_archive();
     member.write(GOOD).await;
     let time = now();
+    let page = manual::read("operate/undo.md");
     let mut commands_run = 0;
     for (heading, mistake) in [
         ("Find the mistake", "/app/owner"),
@@ -524,7 +522,7 @@ async fn documented_undo_commands_work() {
         } else if heading == "After a compaction" {
             member.archive_and_compact().await;
         }
-        for line in section(PAGE, heading)
+        for line in section(&page, heading)
             .lines()
             .filter_map(|line| line.strip_prefix("$ dipperctl "))
         {
@@ -550,11 +548,11 @@ async fn documented_undo_commands_work() {
             assert_eq!(member.state().await.trim_end_matches(" z=compacted"), GOOD, "{heading}");
         }
     }
-    let (_, undo) = PAGE.split_once("\n## Undo a mistake\n").unwrap();
-    assert_eq!(commands_run, undo.matches("\n$ ").count());
+    assert_eq!(commands_run, page.matches("\n$ ").count());
 
     // A time that parses fails later, at the unsupported consistency flag.
-    let (accepted, refused) = section(REFERENCE, "Times").split_once("| Refused").unwrap();
+    let reference = manual::read("reference/dipperctl.md");
+    let (accepted, refused) = section(&reference, "Times").split_once("| Refused").unwrap();
     for (table, code) in [(accepted, 4), (refused, 128)] {
         let rows = table.lines().filter(|line| line.starts_with("| "));
         for time in rows.flat_map(|row| row.split('`').skip(1).step_by(2)) {
@@ -563,7 +561,7 @@ async fn documented_undo_commands_work() {
     }
 }
 
-fn section(page: &'static str, heading: &str) -> &'static str {
+fn section<'a>(page: &'a str, heading: &str) -> &'a str {
     let (_, rest) = page.split_once(&format!("## {heading}\n")).unwrap();
     rest.split("\n#").next().unwrap()
 }

@@ -4,7 +4,7 @@
 //!   wan          the zones, their delays and their loss    trial    the steps of one measurement
 //!   application  the clients of one zone                   report   the tables, and the conditions for passing
 //! ```
-//! docs/internals/testing.md describes the method.
+//! jepsen/process/README.md describes the method.
 
 mod application;
 mod report;

@@ -62,16 +62,16 @@ pub struct Lifecycle {
 /// The time for which a member is unready before it disconnects its clients.
 #[derive(Clone, Copy, Debug)]
 pub enum DrainDelay {
-    /// The value of `--drain-delay`, which also says that there is a load balancer.
+    /// A duration in `--drain-delay`, which also says that there is a load balancer.
     Given(Duration),
-    /// Its default.
-    Default(Duration),
+    /// `--drain-delay=auto`: the delay of a zone drain, and of a removal behind a load balancer. A stop has none.
+    Auto(Duration),
 }
 
 impl DrainDelay {
     /// Returns the length of the delay.
     pub fn get(self) -> Duration {
-        let (Self::Given(delay) | Self::Default(delay)) = self;
+        let (Self::Given(delay) | Self::Auto(delay)) = self;
         delay
     }
 }

@@ -112,7 +112,7 @@ pub fn limits() -> Limits {
 
 pub fn lifecycle(drain_delay: Duration) -> Arc<Lifecycle> {
     Lifecycle::new(
-        DrainDelay::Default(drain_delay),
+        DrainDelay::Auto(drain_delay),
         slog::Logger::root(slog::Discard, slog::o!()),
     )
 }

@@ -53,7 +53,7 @@ fn lost_writes(report: &MemberReport) -> Option<Finding> {
     let restore = format!("dipperctl snapshot restore --from LOCATION --cluster {id:016x} --data-dir lost");
     let finding = bad(CHECK, text)
         .shell_step("To read them, restore a separate member:", restore)
-        .step("Copy the keys that you need, or restore the cluster from that timeline. See docs/operate/backup.md.");
+        .step("Copy the keys that you need, or restore the cluster from that timeline. See docs/operate/restore.md.");
     Some(finding.step(format!(
         "Then delete {id:016x}/lost-writes from the archive, which ends this finding."
     )))

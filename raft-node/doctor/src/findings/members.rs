@@ -78,7 +78,7 @@ pub fn standby(cluster: &Cluster) -> Vec<Finding> {
         endpoints => format!(" at {}", endpoints.join(",")),
     };
     let text = format!("This cluster is a standby that follows another{source}, so it rejects writes from clients");
-    let opening = "To open it for writes, see docs/operate/migrate.md.";
+    let opening = "To open it for writes, see docs/operate/standby.md.";
     // A member that lags has missed heartbeats.
     let lags = series_values(cluster, "dipper_standby_lag_seconds").map(|(_, lag)| lag);
     vec![match lags.reduce(f64::min) {
@@ -92,7 +92,7 @@ pub fn standby(cluster: &Cluster) -> Vec<Finding> {
                     "Check the source, and dipperctl follow on its host:",
                     "journalctl -u dipper-follow",
                 )
-                .step("If the source is lost, open the standby with dipperctl follow --end (docs/operate/migrate.md).")
+                .step("If the source is lost, open the standby with dipperctl follow --end (docs/operate/standby.md).")
         }
         Some(_) => advice(CHECK, text).step(opening),
         None => advice(CHECK, text).step(format!(

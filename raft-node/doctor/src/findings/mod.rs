@@ -1,4 +1,4 @@
-//! The health checks and their results. `docs/reference/dipperctl.md` lists them for operators.
+//! The health checks and their results. The crate's README lists them for operators.
 //!
 //! Thresholds match the alerts in `deploy/prometheus/dipper.rules.yml`. The fsync threshold is stricter, to warn before
 //! a slow disk forces the leader to step down.

@@ -39,7 +39,7 @@ fn lost_files(member: &Member) -> Finding {
             "Otherwise save its data:",
             "dipperctl --endpoints ITS_CLIENT_URL snapshot save rescued.db",
         )
-        .step("Then restore the cluster from that snapshot, which is rescued.db.stale without a quorum. See docs/operate/backup.md.")
+        .step("Then restore the cluster from that snapshot, which is rescued.db.stale without a quorum. See docs/operate/restore.md.")
 }
 
 fn rollback(cluster: &Cluster, member: &Member, report: &MemberReport) -> Option<Finding> {
@@ -86,7 +86,7 @@ fn long_revisions(cluster: &Cluster) -> Option<Finding> {
     let text = "Revisions have more than 14 digits. Lua clients such as Apache APISIX round them and miss changes, and \
                 clients with 32-bit revisions such as Vineyard fail";
     let step = "If you run such a client, copy the keys to a new cluster. See \"Shorten long revisions\" in \
-                docs/operate/backup.md.";
+                CHANGELOG.md.";
     revisions
         .any(|(_, revision)| revision > LUA_REVISION_MAX as f64)
         .then(|| advice("revision", text).step(step))
@@ -114,7 +114,7 @@ fn diverged(member: &Member, copy: &KeptCopy) -> Finding {
             format!("On the host of {name}, save it:"),
             format!("dipperctl snapshot save --data-dir {path}{wal_flag} {file}"),
         )
-        .step("To read the missing writes, restore that file as a separate cluster. See docs/operate/backup.md.")
+        .step("To read the missing writes, restore that file as a separate cluster. See docs/operate/restore.md.")
         .shell_step(
             "Then delete the copy, which ends this finding:",
             format!("rm -r {path}{wal_path}"),

@@ -85,7 +85,7 @@ impl Server {
             local: Ok(()),
             linearizable: ReadResult::Now(Ok(())),
         };
-        let delay = DrainDelay::Default(Duration::from_secs(10));
+        let delay = DrainDelay::Auto(Duration::from_secs(10));
         let lifecycle = Lifecycle::new(delay, slog::Logger::root(slog::Discard, slog::o!()));
         let fake = Fake(Arc::new(Mutex::new(fields)), lifecycle);
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
