@@ -42,14 +42,28 @@ spec:
       requests:
         cpu: 25m
         memory: 32Mi
-    # A mounted file would keep its old content when a renewal renames another over it. The directory also holds the keys of
-    # the CAs; to hide those, keep the guard's three files in a directory of their own.
+    # Single files, because their directories also hold the keys of the CAs. kubeadm renews them in place, so the pod sees the new
+    # ones. If another tool renames new files over them, restart the pod afterwards.
     volumeMounts:
-    - name: pki
-      mountPath: /etc/kubernetes/pki
+    - name: ca
+      mountPath: /etc/kubernetes/pki/etcd/ca.crt
+      readOnly: true
+    - name: certificate
+      mountPath: /etc/kubernetes/pki/apiserver-etcd-client.crt
+      readOnly: true
+    - name: key
+      mountPath: /etc/kubernetes/pki/apiserver-etcd-client.key
       readOnly: true
   volumes:
-  - name: pki
+  - name: ca
     hostPath:
-      path: /etc/kubernetes/pki
-      type: Directory
+      path: /etc/kubernetes/pki/etcd/ca.crt
+      type: File
+  - name: certificate
+    hostPath:
+      path: /etc/kubernetes/pki/apiserver-etcd-client.crt
+      type: File
+  - name: key
+    hostPath:
+      path: /etc/kubernetes/pki/apiserver-etcd-client.key
+      type: File
