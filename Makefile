@@ -114,6 +114,7 @@ test-faults: ## disk and network faults, latency and memory bounds, injected bug
 	tests/availability/run $(DEV)/dipper --stores dipper --clients go --events ci --shard $$(scripts/shard fraction)
 	tests/kinds/run $(DEV)/dipper --events recovery
 	$(if $(filter all 2,$(SHARD)),tests/manual/run $(DEV)/dipper)
+	$(if $(filter all 5,$(SHARD)),tests/robustness/run $(DEV)/dipper --runs 1 --faults all $(DIPPER_FIRST_SEED:%=--seed %))
 
 test-simulated:
 	scripts/test faults '$(SIMULATIONS)'

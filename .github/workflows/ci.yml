@@ -78,6 +78,19 @@ jobs:
         if: matrix.root
       - run: make suite NAME=long-tests
         if: matrix.name == 'test-compat' && env.SHARD == 'all'
+      - run: |
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" make suite NAME=robustness
+          sudo chown -R "$USER" target ~/.cargo "$(go env GOCACHE)" "$(go env GOMODCACHE)"
+        if: matrix.name == 'test-faults' && env.SHARD == 'all'
+      # A seed does not repeat the timing, so the history of a failed run is the only evidence.
+      - run: "[ ! -d target/robustness ] || sudo chmod -R a+rX target/robustness"
+        if: failure() && matrix.name == 'test-faults'
+      - uses: actions/upload-artifact@v4
+        if: failure() && matrix.name == 'test-faults'
+        with:
+          name: robustness
+          path: target/robustness
+          if-no-files-found: ignore
 
   advisories:
     runs-on: ubuntu-24.04

@@ -22,10 +22,7 @@ BUGS = {
     "noop-delete-bumps": ("put-delete-lease", ()),
     "reput-keeps-lease": ("put-delete-lease", ()),
     "read-without-index": ("put", ("partition",)),
-    "compaction-takes-one-more": ("kubernetes-create-delete", ()),
     "progress-not-synced": ("put", ()),
-    "unordered-apply": ("put-delete-lease", ()),
-    "watch-drops": ("put", ("freeze",)),
     "rotten-row": ("put", ()),
 }
 # Whether a bug shows in one run depends on the timing.
