@@ -4,10 +4,10 @@ package testserver
 
 import (
 	"context"
+	"fmt"
 	"net/url"
 	"path/filepath"
 	"strconv"
-	"testing"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -18,8 +18,15 @@ import (
 
 const startSecondsMax = 60
 
-// NewTestConfig is what a test may change before it calls RunEtcd, which says what of it counts.
-func NewTestConfig(t testing.TB) *embed.Config {
+// T has the methods of a test that this package calls.
+type T interface {
+	Cleanup(func())
+	Fatal(...any)
+	Helper()
+	TempDir() string
+}
+
+func newConfig(t T) *embed.Config {
 	config := embed.NewConfig()
 	config.Dir = filepath.Join(t.TempDir(), "data")
 	config.ListenClientUrls, config.ListenPeerUrls = freeURL(t), freeURL(t)
@@ -27,7 +34,7 @@ func NewTestConfig(t testing.TB) *embed.Config {
 	return config
 }
 
-func freeURL(t testing.TB) []url.URL {
+func freeURL(t T) []url.URL {
 	t.Helper()
 	ports, err := freePorts(1)
 	if err != nil {
@@ -36,11 +43,13 @@ func freeURL(t testing.TB) []url.URL {
 	return []url.URL{{Scheme: "http", Host: "127.0.0.1:" + strconv.Itoa(ports[0])}}
 }
 
-// RunEtcd starts a member, of which the test's end is the end, and returns a client of it.
-func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
+// RunEtcd starts a member, of which the test's end is the end, and returns a client of it. Changes to the configuration
+// count only if a flag below passes them on.
+func RunEtcd(t T, changes ...func(*embed.Config)) *kubernetes.Client {
 	t.Helper()
-	if config == nil {
-		config = NewTestConfig(t)
+	config := newConfig(t)
+	for _, change := range changes {
+		change(config)
 	}
 	endpoint, peers := config.ListenClientUrls[0].String(), config.ListenPeerUrls[0].String()
 	flags := []string{
@@ -75,7 +84,7 @@ func RunEtcd(t testing.TB, config *embed.Config) *kubernetes.Client {
 	return client
 }
 
-func awaitStart(t testing.TB, client *kubernetes.Client, member *process) {
+func awaitStart(t T, client *kubernetes.Client, member *process) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), startSecondsMax*time.Second)
 	defer cancel()
@@ -93,6 +102,6 @@ func awaitStart(t testing.TB, client *kubernetes.Client, member *process) {
 		case <-time.After(10 * time.Millisecond):
 			continue
 		}
-		t.Fatalf("the member did not start: %v\n%s", err, member.tail())
+		t.Fatal(fmt.Errorf("the member did not start: %w\n%s", err, member.tail()))
 	}
 }
