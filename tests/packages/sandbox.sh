@@ -10,14 +10,6 @@ DATA=/etc/dipper/data WAL=/wal ARCHIVE=/var/tmp/archive BACKUPS=~saver/backups L
 
 property() { systemctl show --property "$1" --value dipper; }
 
-eventually() { # eventually COMMAND...
-    local end=$((SECONDS + 60))
-    until "$@"; do
-        [ $SECONDS -lt $end ] || return 1
-        sleep 0.2
-    done
-}
-
 has_backup() { compgen -G "$1/dipper-*.db" >/dev/null; }
 has_archived() { dipperctl snapshot list --from $ARCHIVE 2>/dev/null | grep -w "$1" >/dev/null; }
 
@@ -44,7 +36,7 @@ cp /etc/default/dipper /tmp/settings
 # The manual's check before an upgrade accepts these settings, and refuses a broken line.
 # The check lacks the capability that the drop-in grants for port 81. The test system has no sudo.
 as_service='setpriv --reuid dipper --regid dipper --init-groups'
-sed -n '/^## Upgrade/,/^## /s/^\$ //p' /test/deploy.md |
+sed -n '/^## Upgrade/,/^## /s/^ *\$ //p' /test/upgrade.md |
     sed "s|dipper_[0-9.]*_amd64.deb|/test/this.deb|; s/^sudo -u dipper/$as_service/" >/tmp/check.sh
 bash -e /tmp/check.sh >/dev/null
 echo 'ETCD_QUOTA_BACKEND_BYTES=many' >>/etc/default/dipper

@@ -26,6 +26,18 @@ serves() {
     return 1
 }
 
+eventually() { # eventually COMMAND...
+    local end=$((SECONDS + 60))
+    until "$@"; do
+        [ $SECONDS -lt $end ] || return 1
+        sleep 0.2
+    done
+}
+
+http_get() { # http_get PORT PATH: prints the response of a server on loopback. The test system has no curl.
+    { printf 'GET %s HTTP/1.0\r\n\r\n' "$2" >&3 && cat <&3; } 3<>"/dev/tcp/127.0.0.1/$1"
+}
+
 holds() { # holds KEY VALUE
     local value
     value=$(dipperctl get "$1" --print-value-only)
