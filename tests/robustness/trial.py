@@ -19,8 +19,8 @@ from .faults import FAULTS, Scene, await_writes
 
 JUDGE = TARGET / "robustness-judge"
 TRAFFICS = ("put", "put-delete-lease", "kubernetes", "kubernetes-create-delete")
-# Enough for etcd's two preallocated WAL files. A tmpfs uses memory only for its contents.
-DISK_SIZE = "512m"
+# Small, because filling a tmpfs takes time and memory. etcd preallocates two WAL files of 64 MB.
+DISK_SIZES = {"dipper": "96m", "etcd": "224m"}
 # The time that the traffic may take to end, and the watches to deliver its last revision.
 FINISH_SECONDS_MAX = 90
 
@@ -101,7 +101,7 @@ def form_cluster(trial: Trial) -> Cluster:
     cluster = Cluster(trial.store, trial.first_binary, trial.dipperctl, machines, trial.directory)
     for machine in machines:
         machine.data.mkdir()
-        run("mount", "-t", "tmpfs", "-o", f"size={DISK_SIZE},mode=700", "tmpfs", machine.data)
+        run("mount", "-t", "tmpfs", "-o", f"size={DISK_SIZES[trial.store]},mode=700", "tmpfs", machine.data)
         machine.command = [
             *machine.enter,
             *(["env", f"DIPPER_MUTANT={trial.bug}"] if trial.bug else []),

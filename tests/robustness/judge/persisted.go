@@ -7,6 +7,8 @@ import (
 	"reflect"
 	"slices"
 
+	"github.com/anishathalye/porcupine"
+
 	"go.etcd.io/etcd/server/v3/storage/mvcc"
 	"go.etcd.io/etcd/tests/v3/robustness/model"
 	"go.etcd.io/etcd/tests/v3/robustness/report"
@@ -53,6 +55,24 @@ func persistedRequests(reports []report.ClientReport) ([]model.EtcdRequest, erro
 		requests = append(requests, call.request)
 	}
 	return append(requests, noticedCompactions(calls)...), nil
+}
+
+// withoutLostWrites returns the reports without the failed writes that are not persisted, which makes the checks stricter.
+//
+// etcd's checks drop such a write only if it is unique. Each other one, such as a revocation that is repeated after
+// "lease not found", stays open until the end of the history and can double the work of Porcupine's search.
+func withoutLostWrites(reports []report.ClientReport, persisted []model.EtcdRequest) []report.ClientReport {
+	isLost := func(operation porcupine.Operation) bool {
+		request := operation.Input.(model.EtcdRequest)
+		hasFailed := operation.Output.(model.MaybeEtcdResponse).Error != ""
+		// Requests hold pointers, so two calls with the same arguments are not equal.
+		return hasFailed && !request.IsRead() && !slices.Contains(persisted, request)
+	}
+	reports = slices.Clone(reports)
+	for i, client := range reports {
+		reports[i].KeyValue = slices.DeleteFunc(slices.Clone(client.KeyValue), isLost)
+	}
+	return reports
 }
 
 // The clients' knowledge of one revision.
@@ -226,7 +246,7 @@ func (e evidence) matchesReads(before, after model.EtcdState, response model.May
 // noticedCompactions returns the failed compactions that can explain why a later one was refused as already done.
 //
 // At the end of the persisted requests they are not ordered before any write, so the model allows them at any time, or
-// never. It drops the other failed compactions, whose effect no recorded response could show.
+// never. No recorded response could show the effect of the other failed compactions.
 func noticedCompactions(calls []*call) []model.EtcdRequest {
 	// One client sends all compactions, so they are in order.
 	var failed, noticed []model.EtcdRequest

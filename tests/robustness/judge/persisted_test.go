@@ -74,6 +74,9 @@ func TestPersistedRequestsWithoutWatches(t *testing.T) {
 			persisted, err := persistedRequests(reports)
 			require.Equal(t, expected == nil, err != nil, err)
 			require.Equal(t, expected, persisted)
+			if err == nil {
+				reports = withoutLostWrites(reports, persisted)
+			}
 			result := validate.ValidateAndReturnVisualize(zap.NewNop(), validate.Config{}, reports, persisted, time.Minute)
 			require.Equal(t, test.linearization, result.Linearization.Status)
 		})

@@ -39,14 +39,16 @@ func TestValidate(t *testing.T) {
 	require.NoError(t, err)
 	detail, err := report.LoadTrafficDetail(*historyFlag)
 	require.NoError(t, err)
+	found := verdict{Checks: map[string]string{}, Counts: count(reports)}
 
 	// Without persisted requests, etcd still searches for a linearization, but skips its other checks.
 	persisted, err := persistedRequests(reports)
-	assert.NoError(t, err)
+	if assert.NoError(t, err) {
+		reports = withoutLostWrites(reports, persisted)
+	}
 	config := validate.Config{ExpectRevisionUnique: detail.ExpectUniqueRevision}
 	result := validate.ValidateAndReturnVisualize(logger, config, reports, persisted, *searchFlag)
 
-	found := verdict{Checks: map[string]string{}, Counts: count(reports)}
 	for name, check := range map[string]validate.Result{
 		"assumptions":   result.Assumptions,
 		"linearization": result.Linearization.Result,
