@@ -98,7 +98,7 @@ test-compat: ## etcd's own tests, comparisons with etcd, clients, upgrades, the 
 test-builds:
 	scripts/lint
 	python3 -B -m unittest discover -s bench
-	PYTHONPATH=tests python3 -B -m unittest aging.test_verdict kinds.test_verdict
+	PYTHONPATH=tests python3 -B -m unittest aging.test_verdict kinds.test_verdict release.test_libraries release.test_tag
 	helm=$$(scripts/tool helm) && PATH="$$helm:$$PATH" PYTHONPATH=tests python3 -B -m helm.rendering
 	$(TEST) --no-run
 	scripts/age && scripts/etcd-3.5 && scripts/etcd-3.7 && scripts/release last dipper dipperctl

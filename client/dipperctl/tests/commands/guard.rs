@@ -233,15 +233,12 @@ fn unit_restarts_a_guard_whose_certificate_is_missing() {
 }
 
 #[test]
-fn pod_mounts_a_directory_above_each_certificate() {
+fn pod_mounts_only_the_files_that_its_flags_name() {
     let pod = include_str!("../../../../deploy/kubernetes/dipper-guard.yaml");
     let values = |prefix| pod.lines().filter_map(move |line| line.trim().strip_prefix(prefix));
-    for flag in ["- --cacert=", "- --cert=", "- --key="] {
-        let directory = Path::new(values(flag).next().unwrap()).parent().unwrap();
-        assert!(
-            values("mountPath: ").any(|mount| directory.starts_with(mount)),
-            "{flag}"
-        );
+    let files = ["- --cacert=", "- --cert=", "- --key="].map(|flag| values(flag).next().unwrap());
+    for field in ["mountPath: ", "path: "] {
+        assert_eq!(values(field).collect::<Vec<_>>(), files, "{field}");
     }
 }
 
