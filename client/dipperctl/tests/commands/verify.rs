@@ -157,7 +157,9 @@ fn encrypted_backups_are_checked_without_the_private_key() {
     ];
     let with_key = |file| [&verify[..], &["--identity", file]].concat();
     assert!(!dipperctl(&with_key(&key)).contains("not checked"));
-    assert_contains(&refusal(&with_key(&other)), "none of the given private keys matches");
+    let mismatch = refusal(&with_key(&other));
+    assert_contains(&mismatch, "none of the given private keys matches");
+    assert_contains(&mismatch, "may be intact, so check --identity");
     let report = dipperctl(&verify);
     assert_contains(&report, "read up to revision 2;");
     assert_eq!(report.matches("not checked without --identity").count(), 2, "{report}");

@@ -115,8 +115,8 @@ impl Verify {
         let text = match subject {
             Subject::Archive(_) => "the archive has problems; take a backup with `dipperctl snapshot save`",
             Subject::Scheduled(_) => {
-                "the scheduled backups have problems; take a backup with `dipperctl snapshot save`, and move damaged ones \
-                 away"
+                "the scheduled backups have problems; take a backup with `dipperctl snapshot save`. A backup that no key \
+                 matches may be intact, so check --identity. Move damaged ones away"
             }
         };
         Err(Failure::new(Exit::Error, text))
