@@ -21,12 +21,9 @@ from lib.common import Failure
 from .checksum import checksum
 from .cpu import cpu_ms, settle
 from .results import ETCD, FACTORS, Cell, Line
-from .scene import Idle, Process, Read, Row, Scene, Step, Write
+from .scene import Idle, Process, Row, Scene, Step, Write
 from .store import Programs, Size, Store
 
-# A read repeats until it has used this much CPU time, or has run this often.
-READ_MS_MIN = 60
-READ_RUNS_MAX = 10
 # Quiet time that ends a measurement. etcd commits its backend up to 100 ms after a write.
 READ_QUIET_SECONDS = 0.025
 WRITE_QUIET_SECONDS = 0.11
@@ -141,7 +138,7 @@ class Runner:
         return measurement
 
     def prepare(self, store: Store, row: Row) -> None:
-        # Reads repeat more often on the faster store, so each row needs its own sequence of random numbers.
+        # Only Dipper runs some rows, so each row needs its own sequence of random numbers.
         store.random = random.Random(f"{self.seed} {row.name}")
         steps = [step for step in row.needs if step not in self.done]
         if row.setup:
@@ -163,12 +160,12 @@ class Runner:
             before = cpu_ms(store.pids())
             tool_runs: list[float] = []
             first_result = None
-            while runs_again(row, len(tool_runs), cpu_ms(store.pids()) - before + sum(tool_runs)):
-                store.run_number = len(tool_runs)
+            for number in range(row.times):
+                store.run_number = number
                 tool_before = store.tools.cpu_ms()
                 result = row.run(store)
                 tool_runs.append(store.tools.cpu_ms() - tool_before)
-                if store.run_number == 0:
+                if number == 0:
                     first_result = result
 
         if not isinstance(row, Idle):
@@ -183,9 +180,3 @@ class Runner:
 
     def print_error(self, name: str, error: Exception) -> None:
         print(f"{name} failed on {self.programs.store} at size {self.size.n:,}: {error}", file=sys.stderr, flush=True)
-
-
-def runs_again(row: Row, runs: int, used_ms: float) -> bool:
-    if isinstance(row, Read):
-        return runs == 0 or (runs < READ_RUNS_MAX and used_ms < READ_MS_MIN)
-    return runs < (row.times if isinstance(row, Write) else 1)

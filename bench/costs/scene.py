@@ -2,7 +2,7 @@
 
 import random
 from collections.abc import Callable, Sequence
-from dataclasses import KW_ONLY, dataclass
+from dataclasses import KW_ONLY, dataclass, field
 from enum import Flag, auto
 
 from .results import DIPPER
@@ -10,6 +10,7 @@ from .store import Size, Store
 
 # Bounds of the random factors for a scene's N and value size.
 VARIATION = (0.7, 1.4)
+READ_RUNS = 3
 
 Step = Callable[[Store], object]
 
@@ -37,6 +38,8 @@ class Row:
     setup: Step | None = None
     verify: Step | None = None
     of: Process = Process.MEMBER
+    # The number of runs. It is the same for both stores and sizes, because the first run finds colder caches.
+    times: int = 1
     # Whether the operation's input and output are the same at every N.
     is_constant: bool = False
     # Such a row must not write, because the stores' data would diverge. A whole scene can be `is_dipper_only` instead.
@@ -45,14 +48,14 @@ class Row:
 
 @dataclass(frozen=True)
 class Read(Row):
-    """An operation that changes nothing, so it can repeat until its figure is large enough."""
+    """An operation that changes nothing."""
+
+    times: int = field(default=READ_RUNS, kw_only=True)
 
 
 @dataclass(frozen=True)
 class Write(Row):
-    """An operation that changes the state, so it runs equally often on both stores."""
-
-    times: int = 1
+    """An operation that changes the state."""
 
 
 @dataclass(frozen=True)

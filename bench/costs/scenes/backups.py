@@ -43,6 +43,10 @@ def fill_snapshot(store: Store) -> None:
     overwrite_half(store)
 
 
+def overwrite_twentieth(store: Store) -> None:
+    store.load((key(number), store.value()) for number in range(0, store.n, 20))
+
+
 def restore_snapshot(flag: str) -> Step:
     return lambda store: store.ctl("restore", snapshot_path(store), flag, "--undo-dir", store.directory)
 
@@ -99,6 +103,7 @@ SCENES = [
             Read("dry-run", restore_snapshot("--dry-run"), of=BOTH),
             Write("into-empty", restore_into_empty, setup=start_destination, verify=expect_original, of=BOTH),
             Write("in-place", restore_snapshot("--yes"), verify=expect_original, of=BOTH),
+            Write("few-changes", restore_snapshot("--yes"), setup=overwrite_twentieth, verify=expect_original, of=BOTH),
         ],
     ),
     Scene(

@@ -1,10 +1,12 @@
 """Copies and moves to a second cluster. The members' figure is the sum of both clusters."""
 
-from lib.common import wait_until
+import grpc  # type: ignore
+from lib.common import NotYet, check, require, wait_for, wait_until
 from lib.rpc import TIMEOUT_SECONDS
 
 from ..scene import BOTH, Scene, Step, Write
 from ..steps import (
+    ALL,
     PREFIX,
     destination,
     expect_keys,
@@ -61,6 +63,41 @@ def follow(store: Store) -> None:
     copy_until_complete(store, PREFIX, store.n, "follow")
 
 
+def start_stopped_standby(store: Store) -> None:
+    """Fills a standby, and then writes N / 2 revisions to its source."""
+    start_destination(store)
+    follow(store)
+    store.put_each((key(number), store.value()) for number in range(0, store.n, 2))
+
+
+def compact_past_standby(store: Store) -> None:
+    start_stopped_standby(store)
+    store.compact()
+
+
+def catch_up(store: Store, *flags: str) -> None:
+    target, revision = destination(store), store.client.revision()
+    tool = store.start_ctl("follow", *flags, target.member.client_url)
+
+    def is_current() -> None:
+        tool.check_running()
+        try:
+            require(target.client.revision() >= revision, "it lags")
+        except grpc.RpcError as error:
+            raise NotYet(f"a refill has closed it: {error}") from None
+
+    wait_for("the standby", is_current, TIMEOUT_SECONDS)
+    tool.kill()
+
+
+def refill(store: Store) -> None:
+    catch_up(store, "--refill")
+
+
+def expect_same_keys(store: Store) -> None:
+    check(destination(store).client.range(**ALL).kvs == store.client.range(**ALL).kvs, "the standby's keys differ")
+
+
 def start_lagging_standby(store: Store) -> None:
     start_destination(store)
     copy_until_complete(store, PREFIX, store.n, "follow", "--prefix", PREFIX)
@@ -110,6 +147,8 @@ SCENES = [
         is_dipper_only=True,
         rows=[
             Write("follow", follow, setup=start_destination, of=BOTH),
+            Write("follow-changes", catch_up, setup=start_stopped_standby, verify=expect_same_keys, of=BOTH),
+            Write("follow-refill", refill, setup=compact_past_standby, verify=expect_same_keys, of=BOTH),
             Write("to-empty", move(), setup=start_destination, verify=expect_moved(PREFIX), of=BOTH),
         ],
     ),
