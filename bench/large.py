@@ -250,8 +250,24 @@ def compact(bench: Run) -> Operation:
     return lambda: leader.call("kv/compaction", bench.timeout, revision=bench.revision, physical=True)
 
 
-def list_pods(bench: Run) -> Operation:
-    command = bench.generator("list", bench.pod_count, bench.follower())
+def list_warm(bench: Run) -> Operation:
+    """Lists from a follower that has just served the same list."""
+    operation = list_pods(bench, bench.follower())
+    operation()
+    return operation
+
+
+def list_cold(bench: Run) -> Operation:
+    """Lists from a follower whose files are not in the page cache. The kernel keeps the pages that etcd has mapped."""
+    member = bench.follower()
+    for path in (bench.cluster.directory / member.name).rglob("*"):
+        with contextlib.suppress(FileNotFoundError, IsADirectoryError), path.open("rb") as file:
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+    return list_pods(bench, member)
+
+
+def list_pods(bench: Run, member: Member) -> Operation:
+    command = bench.generator("list", bench.pod_count, member)
 
     def operation() -> None:
         listed = json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=True, timeout=bench.timeout).stdout)["operations"]
@@ -328,7 +344,8 @@ def copy(bench: Run) -> Operation:
 PHASES: dict[str, Callable[[Run], Operation]] = {
     "undisturbed": undisturbed,
     "compact": compact,
-    "list": list_pods,
+    "list-warm": list_warm,
+    "list-cold": list_cold,
     "failover": fail_over,
     "replace": replace,
     "backup": back_up,

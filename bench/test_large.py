@@ -68,4 +68,4 @@ class LargeTest(unittest.TestCase):
     def test_incomplete_list_fails(self):
         listed = SimpleNamespace(stdout=json.dumps({"operations": 99}))
         with mock.patch("subprocess.run", return_value=listed), self.assertRaisesRegex(Failure, "99 of 100 pods"):
-            large.list_pods(run_with(FakeMember("m2")))()
+            large.list_cold(run_with(FakeMember("m2")))()
