@@ -54,6 +54,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--faults", nargs="+", choices=["all", *FAULTS], help="these faults, instead of the seed's")
     parser.add_argument("--bugs", nargs="*", choices=BUGS, help="check that these injected bugs, or all, are rejected")
     parser.add_argument("--jobs", type=int, default=1, metavar="N", help="runs at a time")
+    parser.add_argument("--timeout-ms", type=int, default=200, metavar="N", help="of a request (default: etcd's 200)")
     parser.add_argument("--keep", action="store_true", help="keep the logs and histories of all runs")
     options = parser.parse_args()
     if options.runs < 1:
@@ -84,7 +85,9 @@ def draw(options: argparse.Namespace, store: str, seed: int) -> Trial:
     binary = dipper if store == "dipper" else program_from("scripts/etcd-3.7")
     first_binary = program_from("scripts/release", "last") if store == "dipper" and "upgrade" in faults else binary
     dipperctl = dipper.with_name("dipperctl")
-    return Trial(store, seed, traffic, rate, tuple(faults), snapshot_count, binary, first_binary, dipperctl)
+    return Trial(
+        store, seed, traffic, rate, tuple(faults), snapshot_count, binary, first_binary, dipperctl, options.timeout_ms
+    )
 
 
 def is_rejected(options: argparse.Namespace, bug: str) -> bool:
@@ -93,7 +96,7 @@ def is_rejected(options: argparse.Namespace, bug: str) -> bool:
     mutant = options.dipper.resolve().with_name("dipper-mutant")
     dipperctl = mutant.with_name("dipperctl")
     for seed in range(options.seed, options.seed + SEEDS_PER_BUG_MAX):
-        trial = Trial("dipper", seed, traffic, "high", faults, 10_000, mutant, mutant, dipperctl, bug)
+        trial = Trial("dipper", seed, traffic, "high", faults, 10_000, mutant, mutant, dipperctl, options.timeout_ms, bug)
         if run(trial, options.keep).rejections():
             # A name that no bug has enables none.
             return not run(dataclasses.replace(trial, bug=f"without-{bug}"), options.keep).problem

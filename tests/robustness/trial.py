@@ -38,6 +38,7 @@ class Trial:
     # The binary that the members start with. It differs from `binary` only before an upgrade.
     first_binary: Path
     dipperctl: Path
+    request_timeout_ms: int
     # The value of DIPPER_MUTANT.
     bug: str = ""
 
@@ -118,7 +119,8 @@ def record(trial: Trial, cluster: Cluster) -> bool:
     """Injects the faults during the traffic, and returns whether the judge ended without an error."""
     scene = Scene(cluster, Random(trial.seed), trial.first_binary, trial.binary)
     endpoints = ",".join(machine.client_url for machine in cluster.members)
-    judge = start_judge(trial, "Record", f"-endpoints={endpoints}", f"-traffic={trial.traffic}", f"-rate={trial.rate}")
+    load = [f"-traffic={trial.traffic}", f"-rate={trial.rate}", f"-request-timeout={trial.request_timeout_ms}ms"]
+    judge = start_judge(trial, "Record", f"-endpoints={endpoints}", *load)
     await_writes(cluster, 200)
     for name in trial.faults:
         log(f"{name} begins")

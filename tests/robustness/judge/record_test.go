@@ -26,6 +26,10 @@ var (
 	rateFlag      = flag.String("rate", "", "medium or high")
 )
 
+func init() {
+	flag.DurationVar(&traffic.RequestTimeout, "request-timeout", traffic.RequestTimeout, "timeout of the traffic's requests")
+}
+
 var traffics = map[string]traffic.Traffic{
 	"put":                      traffic.EtcdPut,
 	"put-delete-lease":         traffic.EtcdPutDeleteLease,
