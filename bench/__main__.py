@@ -114,7 +114,7 @@ def arguments():
     parser.add_argument("--rows", help="only these, by name: " + ", ".join(row.name for row in ROWS))
     parser.add_argument("--quick", action="store_true", help="fewer rows, two rounds of 3 s and one of each pod row: 12 minutes")
     parser.add_argument("--svg", help="where the picture goes")
-    parser.add_argument("--steady-seconds", type=int, help="duration of the pod rows (45) and of renew-2k and renew-10k (30)")
+    parser.add_argument("--steady-seconds", type=int, help="duration of the pod rows (45), of renew-2k and renew-10k (30), and of each half of progress (20)")
     parser.add_argument("--baseline", metavar="PATH", help="another dipper binary to measure in the same run")
     parser.add_argument("--no-etcd", action="store_true", help="measure neither etcd nor the null service")
     parser.add_argument("--no-checks", action="store_true", help="skip the durability checks")

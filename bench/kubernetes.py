@@ -3,7 +3,7 @@
 import collections, concurrent.futures, time
 from collections.abc import Callable
 
-from load import Bench, sized
+from load import Bench, sized, sound
 
 Kind = collections.namedtuple("Kind", "prefix bytes")
 LEASE = Kind("/registry/leases/kube-node-lease/", 400)
@@ -15,6 +15,9 @@ NODES = 20_000
 LEASES = 100_000
 # Pause after preloading, in which followers finish applying it.
 PRELOAD_PAUSE_SECONDS = 2
+# Resources that always have a consistent read waiting, and the writes/s to all of them together.
+BUSY_RESOURCES = 60
+BUSY_WRITES = 200
 
 
 def objects(kind, count):
@@ -60,6 +63,24 @@ def preload_leases(bench: Bench) -> None:
 def offer_renewals(bench: Bench, rate: int) -> dict:
     """Measures the load of three API servers, each with one connection for its renewals and one watch."""
     return bench.load(*renewals(LEASES, rate, conns=3), "--watchers", "3", client="clientv3")
+
+
+def progress_reports(bench: Bench) -> dict:
+    """Measures the CPU time that progress reports add, from the same writes and watches without and with requests for them."""
+    load = ["put", "--clients", "1000", "--conns", "3", "--rate", str(BUSY_WRITES), *objects(LEASE, BUSY_RESOURCES),
+            "--resources", str(BUSY_RESOURCES)]
+    quiet = sound(bench.load(*load, client="clientv3"))
+    busy = bench.load(*load, "--request-progress", client="clientv3")
+    if not busy["progress_per_second"]:
+        raise RuntimeError("no progress request was answered")
+    return {
+        "client": "clientv3",
+        "progress_cpu_percent": max(0, 100 * (busy["server_cpu_cores"] - quiet["server_cpu_cores"])),
+        "progress_client_cpu_percent": max(0, 100 * (busy["client_cpu_cores"] - quiet["client_cpu_cores"])),
+        "progress_per_second": busy["progress_per_second"],
+        "overloaded": quiet["overloaded"] or busy["overloaded"],
+        "errors": busy["errors"],
+    }
 
 
 def pods(bench):

@@ -23,8 +23,11 @@ DELETED_KEYS = 400_000
 POD_BYTES_MEAN = 14_500
 
 
-def update(rate: int, values: str = "pods", *, prev_kv: bool = True, aged: bool = False) -> Callable[[Bench], Result]:
-    """Returns a workload that updates pods as an API server does. A rate of 0 is a closed loop of 100 clients."""
+def update(rate: int, values: str = "pods", *, prev_kv: bool = False, aged: bool = False) -> Callable[[Bench], Result]:
+    """Returns a workload that updates pods as an API server does. A rate of 0 is a closed loop of 100 clients.
+
+    API servers before Kubernetes 1.38 watch with `prev_kv`.
+    """
     def run(bench: Bench) -> Result:
         bench.clientv3("fill", *dataset(PODS, values))
         if aged:

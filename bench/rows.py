@@ -183,7 +183,7 @@ PUT_1000 = {"ops_per_second": (2.5, 5), "p99_us": (3, 10)}
 PUT_LARGE = {"ops_per_second": (1.3, 2)}
 POD_COSTS = ("p99_us", "p50_us", "server_cpu_us_per_op", "disk_bytes_per_op", "member_rss_mb")
 POD_RATES = ("ops_per_second", "events_per_second", *POD_COSTS)
-POD_MAX = {"ops_per_second": (4, 4), "events_per_second": (3, 3), "member_rss_mb": (1, 1)}
+POD_MAX = {"ops_per_second": (3, 4), "events_per_second": (3, 3), "server_cpu_us_per_op": (4, 4), "member_rss_mb": (1, 1)}
 POD_ROW = {"steady": pods.SECONDS, "flags": pods.FLAGS}
 
 ROWS = [
@@ -191,12 +191,15 @@ ROWS = [
         {"p99_us": ("at most", 10, 10), "server_cpu_us_per_op": (2, 2), "disk_bytes_per_op": (3, 3), "member_rss_mb": (2, 2)},
         quick=True, **POD_ROW),
     row("pod-max", "update of 10,000 pods of 10 to 20 KB, 100 clients", pods.update(0), POD_RATES, POD_MAX, quick=True, **POD_ROW),
-    row("pod-600-noprev", "600 pod updates/s, no previous values", pods.update(pods.RATE, prev_kv=False), POD_COSTS, **POD_ROW),
-    row("pod-max-noprev", "pod update, 100 clients, no previous values", pods.update(0, prev_kv=False), POD_RATES, POD_MAX, **POD_ROW),
+    row("pod-600-prev", "600 pod updates/s, watched with prev_kv", pods.update(pods.RATE, prev_kv=True), POD_COSTS, **POD_ROW),
+    row("pod-max-prev", "pod update, 100 clients, watched with prev_kv", pods.update(0, prev_kv=True), POD_RATES, POD_MAX, **POD_ROW),
     row("pod-600-aged", "600 pod updates/s, aged store", pods.update(pods.RATE, aged=True), POD_COSTS, **POD_ROW),
     row("pod-max-aged", "pod update, 100 clients, aged store", pods.update(0, aged=True), POD_RATES, POD_MAX, **POD_ROW),
     row("pod-encrypted", "600 updates/s of 10,000 incompressible values of 10 to 20 KB",
         pods.update(pods.RATE, "encrypted-pods"), POD_COSTS, quick=True, **POD_ROW),
+    row("progress", "progress reports for 60 busy resources, at 200 writes/s", kubernetes.progress_reports,
+        ("progress_cpu_percent", "progress_client_cpu_percent", "progress_per_second"),
+        {"progress_cpu_percent": ("at most", 5, 5)}, steady=20),
     row("put-memory", "5 s of puts of 256 B, 100 clients", put_memory, ("member_rss_mb",), {"member_rss_mb": (1, 1)}, quick=True),
     row("delete-prefix", "the longest of 200 puts/s while 400,000 other keys are deleted", pods.delete_prefix,
         ("max_ms", "deleted_s"), {"max_ms": ("at most", 1000, 1000)}),

@@ -40,7 +40,8 @@ type settings struct {
 	rate, keySize, valSize, keySpaceSize uint
 	duration, compactInterval            time.Duration
 	fillKeys, fillClients                uint
-	timeline, prevKV                     bool
+	resources                            uint
+	timeline, prevKV, requestProgress    bool
 }
 
 func main() {
@@ -72,6 +73,8 @@ func parseSettings(args []string) (*settings, error) {
 	flags.UintVar(&s.conns, "conns", 10, "number of connections, spread over the endpoints")
 	flags.UintVar(&s.watchers, "watchers", 0, "number of watches of --key-prefix, each on its own connection")
 	flags.BoolVar(&s.prevKV, "prev-kv", true, "request previous values in watches")
+	flags.UintVar(&s.resources, "resources", 0, "number of keys that each get a watch with progress_notify, on its own connection")
+	flags.BoolVar(&s.requestProgress, "request-progress", false, "request progress every 100 ms for each of --resources")
 	flags.UintVar(&s.rate, "rate", 0, "requests/s of an open loop (0: closed loop)")
 	flags.StringVar(&s.keyPrefix, "key-prefix", "", "prefix of all keys")
 	flags.UintVar(&s.keySize, "key-size", 32, "key size in bytes, excluding --key-prefix")
@@ -150,6 +153,10 @@ func run(s *settings) error {
 	if data.watches, err = openWatches(s); err != nil {
 		return err
 	}
+	resources, err := data.watchResources()
+	if err != nil {
+		return err
+	}
 	monitor, err := startMonitor(s.serverPIDs)
 	if err != nil {
 		return err
@@ -159,8 +166,12 @@ func run(s *settings) error {
 		finishCompactions = startCompactor(conns[0], s.compactInterval)
 	}
 	fmt.Fprintf(os.Stderr, "measured phase begins: %.0f s, pids %s\n", s.duration.Seconds(), strings.Join(s.serverPIDs, ","))
+	resources.reports.Store(0)
 	results := generate(s, conns, op)
 	report := results.report(s)
+	if s.resources > 0 {
+		resources.finish(report, results)
+	}
 	// Delivering the events is part of the cost of the writes.
 	data.watches.finish(report, results)
 	if finishCompactions != nil {

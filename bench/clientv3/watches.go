@@ -33,22 +33,30 @@ func openWatches(s *settings) (*watches, error) {
 	if err != nil {
 		return nil, err
 	}
-	options := []clientv3.OpOption{clientv3.WithPrefix(), clientv3.WithCreatedNotify()}
+	options := []clientv3.OpOption{clientv3.WithPrefix()}
 	if s.prevKV {
 		options = append(options, clientv3.WithPrevKV())
 	}
 	w := &watches{acknowledged: map[int64]time.Duration{}, opened: time.Now(), all: make([]watch, len(conns))}
 	for i, conn := range conns {
-		ctx, cancel := context.WithCancel(context.Background())
-		timer := time.AfterFunc(timeout, cancel)
-		responses := conn.Watch(ctx, s.keyPrefix, options...)
-		if first := <-responses; !timer.Stop() || !first.Created {
-			return nil, fmt.Errorf("%s did not confirm the watch of %q", conn.Endpoints()[0], s.keyPrefix)
+		responses, err := confirmedWatch(conn, s.keyPrefix, options...)
+		if err != nil {
+			return nil, err
 		}
 		w.all[i].delivered = map[int64]time.Duration{}
 		go w.receive(&w.all[i], responses)
 	}
 	return w, nil
+}
+
+func confirmedWatch(conn *clientv3.Client, key string, options ...clientv3.OpOption) (clientv3.WatchChan, error) {
+	ctx, cancel := context.WithCancel(context.Background())
+	timer := time.AfterFunc(timeout, cancel)
+	responses := conn.Watch(ctx, key, append(options, clientv3.WithCreatedNotify())...)
+	if first := <-responses; !timer.Stop() || !first.Created {
+		return nil, fmt.Errorf("%s did not confirm the watch of %q", conn.Endpoints()[0], key)
+	}
+	return responses, nil
 }
 
 func (w *watches) receive(one *watch, responses clientv3.WatchChan) {
