@@ -15,17 +15,20 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/runtime"
+	"k8s.io/apimachinery/pkg/runtime/schema"
+	"k8s.io/apiserver/pkg/storage/value/compression"
+	"k8s.io/apiserver/pkg/storage/value/encrypt/identity"
 	"sigs.k8s.io/yaml"
 )
 
 const (
 	// Relative to this directory, in which tests/kubernetes/run runs the program.
-	decodeFixture    = "../../client/kubernetes/tests/fixtures/objects.jsonl"
+	decodeFixtures   = "../../client/kubernetes/tests/fixtures"
 	decodeKindsMin   = 30
 	decodeDefinition = "widgets.example.test"
 )
 
-// storedObject is a value in the store. With the two texts that it is compared by, it is a line of the fixture.
+// storedObject is a value in the store. With the two texts that it is compared by, it is a line of a fixture.
 type storedObject struct {
 	Key     string          `json:"key"`
 	Stored  []byte          `json:"stored"`
@@ -34,8 +37,9 @@ type storedObject struct {
 	kind    string
 }
 
-// decode compares `dipperctl get --decode` with kubectl for every object that an API server has stored, and with
-// Kubernetes' own samples, which set every field of every kind. With DIPPER_WRITE_FIXTURES=1, it rewrites the fixture.
+// decode compares `dipperctl get --decode` with kubectl for every object that an API server has stored, without and with
+// compression, and with Kubernetes' own samples, which set every field of every kind. With DIPPER_WRITE_FIXTURES=1, it
+// rewrites the fixtures.
 func decode(ctx context.Context, dipper programs, binaries string) error {
 	directory, err := os.MkdirTemp("", "dipper-kubernetes-")
 	if err != nil {
@@ -71,6 +75,9 @@ func decode(ctx context.Context, dipper programs, binaries string) error {
 	}
 	defer client.Close()
 	tools := &undoTrial{trial: &trial{store: member, plane: plane}}
+	if err := createObjects(ctx, tools); err != nil {
+		return err
+	}
 	objects, err := captureObjects(ctx, tools, client)
 	if err != nil {
 		return err
@@ -80,46 +87,74 @@ func decode(ctx context.Context, dipper programs, binaries string) error {
 		return err
 	}
 	objects = append(objects, definition)
+	compressed, err := captureCompressed(ctx, tools, client)
+	if err != nil {
+		return err
+	}
 	plane.api.kill()
 	samples, err := readSamples(ctx)
 	if err != nil {
 		return err
 	}
-	if err := decodeAll(ctx, tools, client, slices.Concat(objects, samples)); err != nil {
+	if err := decodeAll(ctx, tools, client, slices.Concat(objects, compressed, samples)); err != nil {
 		return err
 	}
 	if os.Getenv("DIPPER_WRITE_FIXTURES") != "" {
-		if err := writeFixture(objects); err != nil {
+		if err := writeFixtures(objects, compressed); err != nil {
 			return err
 		}
 	}
 	if err := compareDecoded("objects of the API server", objects); err != nil {
 		return err
 	}
+	if err := compareDecoded("compressed objects of the API server", compressed); err != nil {
+		return err
+	}
 	return compareDecoded("samples of k8s.io/api", samples)
 }
 
-// captureObjects creates the manifests' objects, and returns all objects that kubectl can read, as they are stored.
-func captureObjects(ctx context.Context, tools *undoTrial, client *clientv3.Client) ([]*storedObject, error) {
-	for _, line := range []string{
+func createObjects(ctx context.Context, tools *undoTrial) error {
+	return tools.kubectlEach(ctx,
 		"create --filename=testdata/objects.yaml",
 		// The API server fills in some defaults of these two only when it reads them. An update stores those.
 		"label job/once persistentvolumeclaim/disk updated=yes",
 		"set image deployment/web web=nginx:1.28",
-		"wait --for=condition=Established crd/" + decodeDefinition,
+		"wait --for=condition=Established crd/"+decodeDefinition,
 		"apply --filename=testdata/applied.yaml",
-	} {
-		if _, err := tools.kubectl(ctx, line); err != nil {
-			return nil, err
-		}
+	)
+}
+
+// captureCompressed restarts the API server with compression, has it write the manifests' objects again, and returns the
+// objects that it has compressed.
+func captureCompressed(ctx context.Context, tools *undoTrial, client *clientv3.Client) ([]*storedObject, error) {
+	tools.plane.api.kill()
+	tools.plane.apiFlags = []string{"--storage-compression-config=testdata/compression.yaml", "--min-compatibility-version=1.38"}
+	if err := tools.plane.startAPI(ctx); err != nil {
+		return nil, err
 	}
+	err := tools.kubectlEach(ctx,
+		"label --filename=testdata/objects.yaml --filename=testdata/applied.yaml compressed=yes",
+		"create --filename=testdata/owned.yaml",
+		"delete --filename=testdata/owned.yaml --wait=false",
+	)
+	if err != nil {
+		return nil, err
+	}
+	objects, err := captureObjects(ctx, tools, client)
+	return slices.DeleteFunc(objects, func(object *storedObject) bool {
+		return !bytes.HasPrefix(object.Stored, []byte("\x00k8s"))
+	}), err
+}
+
+// captureObjects returns all objects that kubectl can read, as they are stored.
+func captureObjects(ctx context.Context, tools *undoTrial, client *clientv3.Client) ([]*storedObject, error) {
 	stored, err := client.Get(ctx, "/registry/", clientv3.WithPrefix())
 	if err != nil {
 		return nil, err
 	}
 	keys, resources := map[string]string{}, map[string]bool{}
 	for _, kv := range stored.Kvs {
-		object, err := metadataOf(kv.Value)
+		object, err := metadataOf(ctx, kv.Value)
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", kv.Key, err)
 		}
@@ -141,7 +176,7 @@ func captureObjects(ctx context.Context, tools *undoTrial, client *clientv3.Clie
 	}
 	var objects []*storedObject
 	for _, item := range list.Items {
-		object, err := metadataOf(item)
+		object, err := metadataOf(ctx, item)
 		if err != nil {
 			return nil, err
 		}
@@ -179,8 +214,13 @@ func captureDefinition(ctx context.Context, tools *undoTrial) (*storedObject, er
 	return &storedObject{Key: path, Stored: protobuf, Kubectl: []byte(output), kind: "CustomResourceDefinition"}, err
 }
 
-// metadataOf parses an object in protobuf or JSON with Kubernetes' own code.
-func metadataOf(value []byte) (*metav1.PartialObjectMetadata, error) {
+// metadataOf parses an object in protobuf or JSON, which may be compressed, with Kubernetes' own code.
+func metadataOf(ctx context.Context, stored []byte) (*metav1.PartialObjectMetadata, error) {
+	reader := compression.WithCompression(identity.NewEncryptCheckTransformer(), compression.Rule{}, schema.GroupResource{})
+	value, _, err := reader.TransformFromStorage(ctx, stored, nil)
+	if err != nil {
+		return nil, err
+	}
 	object := &metav1.PartialObjectMetadata{}
 	protobuf, isProtobuf := bytes.CutPrefix(value, []byte("k8s\x00"))
 	if !isProtobuf {
@@ -309,17 +349,27 @@ func firstDifference(path string, actual, expected any) string {
 	return ""
 }
 
-// writeFixture saves the manifests' objects, in which kubectl is a field manager.
-func writeFixture(objects []*storedObject) error {
+// writeFixtures saves the manifests' objects, in which kubectl is a field manager, and a few kinds of the compressed ones.
+func writeFixtures(objects, compressed []*storedObject) error {
+	isFromManifest := func(object *storedObject) bool { return bytes.Contains(object.Stored, []byte("kubectl-")) }
+	if err := writeFixture("objects.jsonl", objects, isFromManifest); err != nil {
+		return err
+	}
+	return writeFixture("compressed.jsonl", compressed, func(object *storedObject) bool {
+		return slices.Contains([]string{"ConfigMap", "Pod", "Secret", "Widget"}, object.kind) && strings.Contains(object.Key, "/"+shop+"/")
+	})
+}
+
+func writeFixture(name string, objects []*storedObject, isWanted func(*storedObject) bool) error {
 	var lines bytes.Buffer
 	encoder := json.NewEncoder(&lines)
 	encoder.SetEscapeHTML(false)
 	for _, object := range objects {
-		if bytes.Contains(object.Stored, []byte("kubectl-")) {
+		if isWanted(object) {
 			if err := encoder.Encode(object); err != nil {
 				return err
 			}
 		}
 	}
-	return os.WriteFile(decodeFixture, lines.Bytes(), 0o644)
+	return os.WriteFile(filepath.Join(decodeFixtures, name), lines.Bytes(), 0o644)
 }

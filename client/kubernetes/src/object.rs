@@ -1,15 +1,17 @@
 //! Reads the identity and the owners of a stored object, without decoding the rest of it.
 
+use std::borrow::Cow;
+
 use prost::{Message, bytes::Bytes};
 use serde_json::Value;
 
-use crate::{CBOR_MAGIC, COMPRESSED_MAGIC, ENCRYPTED_MAGIC, MAGIC, decoder::Decoder, yaml::Node};
+use crate::{CBOR_MAGIC, ENCRYPTED_MAGIC, MAGIC, decoder::Decoder, decompress, yaml::Node};
 
 /// A value that an API server has stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stored {
     Readable(Object),
-    /// It is encrypted, compressed or CBOR.
+    /// It is encrypted or CBOR, or cannot be decompressed.
     Opaque,
 }
 
@@ -36,23 +38,30 @@ pub struct Owner {
 impl Stored {
     /// Returns `None` if `value` is not a Kubernetes object.
     pub fn read(value: &Bytes) -> Option<Self> {
-        let opaque = [ENCRYPTED_MAGIC, COMPRESSED_MAGIC, CBOR_MAGIC];
-        if opaque.iter().any(|magic| value.starts_with(magic)) {
+        let value = match decompress(value) {
+            Ok(Cow::Borrowed(contents)) => value.slice_ref(contents),
+            Ok(Cow::Owned(contents)) => Bytes::from(contents),
+            Err(_) => return Some(Self::Opaque),
+        };
+        if value.starts_with(ENCRYPTED_MAGIC) || value.starts_with(CBOR_MAGIC) {
             return Some(Self::Opaque);
         }
-        Object::read(value).map(Self::Readable)
+        let object = if value.starts_with(MAGIC) {
+            Object::from_protobuf(value.slice(MAGIC.len()..))
+        } else {
+            Object::from_json(&serde_json::from_slice(&value).ok()?)
+        };
+        object.filter(|object| !object.uid.is_empty()).map(Self::Readable)
     }
 }
 
 impl Object {
-    /// Returns `None` unless `value` is an object in protobuf or JSON.
+    /// Returns `None` unless `value` is an object in protobuf or JSON, which may be compressed.
     pub fn read(value: &Bytes) -> Option<Self> {
-        let object = if value.starts_with(MAGIC) {
-            Self::from_protobuf(value.slice(MAGIC.len()..))
-        } else {
-            Self::from_json(&serde_json::from_slice(value).ok()?)
-        };
-        object.filter(|object| !object.uid.is_empty())
+        match Stored::read(value)? {
+            Stored::Readable(object) => Some(object),
+            Stored::Opaque => None,
+        }
     }
 
     /// Returns whether the API server stores it only because of a custom resource definition. The groups of built-in
@@ -96,8 +105,9 @@ impl Object {
 
 /// Returns the string at `path`, such as `["spec", "finalizers", "0"]`. This decodes the whole object.
 pub fn text_at(value: &[u8], path: &[&str]) -> Option<String> {
+    let value = decompress(value).ok()?;
     let Some(envelope) = value.strip_prefix(MAGIC) else {
-        let json: Value = serde_json::from_slice(value).ok()?;
+        let json: Value = serde_json::from_slice(&value).ok()?;
         let found = json.pointer(&format!("/{}", path.join("/")))?;
         return found.as_str().map(str::to_owned);
     };

@@ -1,18 +1,21 @@
 //! Decodes the fixtures, mutations of them, and oversized objects. The console's tests read the same fixtures.
 //!
-//! `objects.jsonl` has values from a real API server, each with the output of `kubectl get -o json`. To capture them again,
-//! run `tests/kubernetes/run decode` with `DIPPER_WRITE_FIXTURES=1`. `edge-cases.jsonl` has constructed values.
+//! `objects.jsonl` and `compressed.jsonl` have values from a real API server, each with the output of `kubectl get -o
+//! json`. To capture them again, run `tests/kubernetes/run decode` with `DIPPER_WRITE_FIXTURES=1`. `edge-cases.jsonl` has
+//! constructed values.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, io::Read};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use kubernetes::{Object, Undecodable, decode, layout, text_at};
+use flate2::{Compression, bufread::DeflateEncoder};
+use kubernetes::{Object, Stored, Undecodable, decode, decompress, is_compressed, layout, text_at};
 use proptest::{collection::vec, prelude::*, sample::Index, test_runner::RngSeed};
 use saphyr_parser::{Event, Parser, ScalarStyle};
 use serde_json::Value;
 
 const OBJECTS: &str = include_str!("fixtures/objects.jsonl");
+const COMPRESSED: &str = include_str!("fixtures/compressed.jsonl");
 const EDGE_CASES: &str = include_str!("fixtures/edge-cases.jsonl");
 
 /// Returns each line with its stored bytes.
@@ -60,7 +63,7 @@ fn remove_nulls(value: &mut Value) {
 #[test]
 fn objects_of_an_api_server_match_kubectl() {
     let mut kinds = BTreeSet::new();
-    for (mut case, stored) in cases(OBJECTS) {
+    for (mut case, stored) in cases(OBJECTS).chain(cases(COMPRESSED)) {
         let Some(decoded) = text(&stored) else {
             assert_eq!(case["kubectl"]["kind"], "Widget", "only a custom resource is JSON");
             continue;
@@ -83,12 +86,13 @@ fn objects_of_an_api_server_match_kubectl() {
 
 #[test]
 fn metadata_and_directories_of_an_api_servers_objects_match_kubectl() {
-    for (case, stored) in cases(OBJECTS) {
+    for (case, stored) in cases(OBJECTS).chain(cases(COMPRESSED)) {
         let (kubectl, object) = (&case["kubectl"], Object::read(&stored.clone().into()).unwrap());
         assert_eq!(kubectl["kind"], object.kind);
         assert_eq!(kubectl["metadata"]["uid"], object.uid);
         assert_eq!(object.is_custom(), object.kind == "Widget");
-        assert!(!object.is_terminating);
+        let is_terminating = kubectl["metadata"]["deletionTimestamp"].is_string();
+        assert_eq!(object.is_terminating, is_terminating);
         let namespace = text_at(&stored, &["metadata", "namespace"]);
         assert_eq!(kubectl["metadata"]["namespace"].as_str(), namespace.as_deref());
         if let Some(path) = case["key"].as_str().unwrap().strip_prefix(layout::DEFAULT_ROOT) {
@@ -120,6 +124,52 @@ fn owners_and_deletion_are_read_from_protobuf() {
         [&object.uid, &object.owners[0].name, &object.owners[0].uid],
         ["u2", "web", "u1"]
     );
+}
+
+#[test]
+fn owners_and_deletion_are_read_from_compressed_objects() {
+    let mut kinds = BTreeSet::new();
+    for (case, stored) in cases(COMPRESSED) {
+        assert!(is_compressed(&stored), "{}", case["key"]);
+        let metadata = &case["kubectl"]["metadata"];
+        if metadata["name"] == "owned" {
+            let since = text_at(&stored, &["metadata", "deletionTimestamp"]).unwrap();
+            assert_eq!(metadata["deletionTimestamp"], since);
+            let object = Object::read(&stored.into()).unwrap();
+            assert!(object.is_terminating);
+            assert_eq!(metadata["ownerReferences"][0]["uid"], object.owners[0].uid);
+            kinds.insert(object.kind);
+        }
+    }
+    assert!(kinds.iter().eq(["ConfigMap", "Widget"]), "{kinds:?}");
+}
+
+/// Returns a frame with the DEFLATE stream of `contents`, which claims to have `size` bytes.
+fn deflated(contents: &[u8], size: usize) -> Vec<u8> {
+    let mut frame = b"\0k8s\x01\0\0\0\0".to_vec();
+    prost::encode_length_delimiter(size, &mut frame).unwrap();
+    let mut encoder = DeflateEncoder::new(contents, Compression::fast());
+    encoder.read_to_end(&mut frame).unwrap();
+    correct_checksum(&mut frame);
+    frame
+}
+
+fn correct_checksum(frame: &mut [u8]) {
+    let checksum = crc32c::crc32c(&[&frame[..5], &frame[9..]].concat());
+    frame[5..9].copy_from_slice(&checksum.to_le_bytes());
+}
+
+#[test]
+fn decompressed_size_is_bounded() {
+    let size_max = 4 << 20;
+    let zeros = vec![0; size_max + 1];
+    let largest = deflated(&zeros[..size_max], size_max);
+    assert_eq!(decompress(&largest).unwrap().len(), size_max);
+    for (size, reason) in [(size_max + 1, Undecodable::TooLarge), (100, Undecodable::Malformed)] {
+        let frame = deflated(&zeros, size);
+        assert_eq!(decompress(&frame).err(), Some(reason));
+        assert_eq!(Stored::read(&frame.into()), Some(Stored::Opaque));
+    }
 }
 
 #[test]
@@ -182,7 +232,8 @@ fn oversized_objects_are_refused() {
 
 #[test]
 fn mutated_objects_are_printable_yaml_or_refused() {
-    let objects: Vec<_> = cases(OBJECTS).chain(cases(EDGE_CASES)).map(|case| case.1).collect();
+    let fixtures = [OBJECTS, COMPRESSED, EDGE_CASES];
+    let objects: Vec<_> = fixtures.into_iter().flat_map(cases).map(|case| case.1).collect();
     let config = ProptestConfig {
         cases: 2000,
         rng_seed: RngSeed::Fixed(1),
@@ -193,6 +244,9 @@ fn mutated_objects_are_printable_yaml_or_refused() {
         let mut value = object.get(&objects).clone();
         for (at, byte) in edits {
             *at.get_mut(&mut value) = byte;
+        }
+        if is_compressed(&value) && value.len() >= 9 {
+            correct_checksum(&mut value);
         }
         if let Some(Ok(yaml)) = text(&value) {
             prop_assert!(yaml.split('\n').all(|line| display::escape(line) == line), "{}", yaml);

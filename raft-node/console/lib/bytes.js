@@ -41,15 +41,17 @@ export function toArray(bytes) {
   return array;
 }
 
-/** @type {(text: string) => Bytes} */
-export function encodeUtf8(text) {
-  const array = ENCODER.encode(text);
+/** @type {(array: Uint8Array) => Bytes} */
+export function fromArray(array) {
   let bytes = "";
   for (let at = 0; at < array.length; at += CHUNK_BYTES) {
     bytes += String.fromCharCode(...array.subarray(at, at + CHUNK_BYTES));
   }
   return bytes;
 }
+
+/** @type {(text: string) => Bytes} */
+export const encodeUtf8 = (text) => fromArray(ENCODER.encode(text));
 
 /**
  * Decodes UTF-8 and keeps a byte order mark. Returns undefined if the bytes are not valid UTF-8.

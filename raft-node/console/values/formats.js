@@ -28,9 +28,9 @@ const MANAGED_FIELDS = /^(metadata:(?:\n(?: .*)?)*?)\n {2}managedFields:(?:\n {3
  * @type {(value: Bytes, options?: {hasAllFields?: boolean}) => Format[]}
  */
 export function formatsOf(value, { hasAllFields } = {}) {
-  const { yaml, reason } = decodeKubernetes(value);
+  const { contents, yaml, reason } = decodeKubernetes(value);
   const note = reason && `Not decoded: ${reason}.`;
-  const text = isKubernetesBinary(value) ? undefined : decodeUtf8(value);
+  const text = isKubernetesBinary(contents) ? undefined : decodeUtf8(contents);
   const escaped = { name: "Escaped", note, render: () => escapeBytes(value, "\n") };
   const hex = { name: "Hex", note, render: () => hexDump(value) };
   const brief = hasAllFields ? yaml : yaml?.replace(MANAGED_FIELDS, "$1");

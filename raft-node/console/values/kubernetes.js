@@ -2,7 +2,8 @@
 //
 // The crate dipper-kubernetes does the same for dipperctl. Both must produce the texts in its fixtures.
 
-import { decodeUtf8, toBase64 } from "../lib/bytes.js";
+import { decodeUtf8, fromArray, toArray, toBase64 } from "../lib/bytes.js";
+import { inflate } from "./inflate.js";
 import { isJson } from "./json.js";
 // The member serves proto/kubernetes/schema.js under this name.
 import SCHEMA_TEXT from "./kubernetes-schema.js";
@@ -17,6 +18,9 @@ const MAGIC = "k8s\0";
 const ENCRYPTED_MAGIC = "k8s:enc:";
 const COMPRESSED_MAGIC = "\0k8s";
 const CBOR_MAGIC = "\xd9\xd9\xf7";
+/** The algorithms of a compressed value. */
+const [STORED, DEFLATE] = [0, 1];
+const CRC32C_POLYNOMIAL = 0x82f63b78;
 
 // These limits bound time and memory. etcd's default limit for a request is 1.5 MiB.
 const VALUE_BYTES_MAX = 4 << 20;
@@ -50,32 +54,66 @@ export const isKubernetesBinary = (value) =>
   [MAGIC, ENCRYPTED_MAGIC, COMPRESSED_MAGIC].some((magic) => value.startsWith(magic));
 
 /**
- * Returns an object as YAML, or the reason why it cannot be decoded. Returns neither for any other value, including JSON.
- * @type {(value: Bytes) => {yaml?: string, reason?: string}}
+ * Returns a value's contents, which differ from it only if it is compressed. Also returns an object as YAML, or the reason
+ * why it cannot be decoded, but neither for any other value, including JSON.
+ * @type {(value: Bytes) => {contents: Bytes, yaml?: string, reason?: string}}
  */
 export function decodeKubernetes(value) {
-  if (value.startsWith(ENCRYPTED_MAGIC)) {
-    const provider = /^k8s:enc:([a-z]{1,20}):/.exec(value)?.[1] ?? "an unknown provider";
-    return { reason: `the API server encrypted this Kubernetes object with ${provider}; read it with kubectl` };
-  }
-  if (value.startsWith(COMPRESSED_MAGIC)) {
-    return { reason: "the API server compressed this Kubernetes object; read it with kubectl" };
-  }
-  if (value.startsWith(CBOR_MAGIC)) {
-    return { reason: "the value is CBOR; if it is a Kubernetes object, read it with kubectl" };
-  }
-  if (!value.startsWith(MAGIC)) return {};
-  if (value.length > VALUE_BYTES_MAX) return { reason: TOO_LARGE };
-  schema ??= parseSchema();
   try {
-    const decoder = new Decoder();
-    const yaml = toYaml(decoder.object(value.slice(MAGIC.length))) ?? fail(TOO_LARGE);
-    const note = `\n# Numbered fields are not in the schema of Kubernetes ${schema.version}.`;
-    return { yaml: decoder.hasUnknownFields ? yaml + note : yaml };
+    const contents = value.startsWith(COMPRESSED_MAGIC) ? decompress(value) : value;
+    return { contents, yaml: yamlOf(contents) };
   } catch (error) {
-    if (error instanceof Undecodable) return { reason: error.message };
+    if (error instanceof Undecodable) return { contents: value, reason: error.message };
     throw error;
   }
+}
+
+/** Unpacks a frame, whose format is in `compression.rs` of dipper-kubernetes. @type {(frame: Bytes) => Bytes} */
+function decompress(frame) {
+  if (frame.length < 9) fail(MALFORMED);
+  const algorithm = frame.charCodeAt(4);
+  const checksum = new DataView(toArray(frame.slice(5, 9)).buffer).getUint32(0, true);
+  const body = frame.slice(9);
+  if (crc32c(frame.slice(0, 5) + body) !== checksum) fail("this compressed Kubernetes object has a wrong checksum");
+  if (algorithm !== STORED && algorithm !== DEFLATE) {
+    fail("this Kubernetes object is compressed with an unknown algorithm; read it with kubectl");
+  }
+  const contents = algorithm === STORED ? body : inflateSized(body);
+  return contents.startsWith(COMPRESSED_MAGIC) ? fail(MALFORMED) : contents;
+}
+
+/** Decompresses a stream that follows its size as a varint. @type {(body: Bytes) => Bytes} */
+function inflateSized(body) {
+  const [varint] = /^[\x80-\xff]{0,9}[^\x80-\xff]/.exec(body) ?? fail(MALFORMED);
+  const size = toArray(varint).reduceRight((higher, byte) => higher * 128 + (byte & 127), 0);
+  if (size > VALUE_BYTES_MAX) fail(TOO_LARGE);
+  return fromArray(inflate(body.slice(varint.length), size) ?? fail(MALFORMED));
+}
+
+/** @type {(bytes: Bytes) => number} */
+function crc32c(bytes) {
+  let crc = ~0;
+  for (let at = 0; at < bytes.length; at++) {
+    crc ^= bytes.charCodeAt(at);
+    for (let bit = 0; bit < 8; bit++) crc = (crc >>> 1) ^ (crc & 1 ? CRC32C_POLYNOMIAL : 0);
+  }
+  return ~crc >>> 0;
+}
+
+/** @type {(contents: Bytes) => string | undefined} */
+function yamlOf(contents) {
+  if (contents.startsWith(ENCRYPTED_MAGIC)) {
+    const provider = /^k8s:enc:([a-z]{1,20}):/.exec(contents)?.[1] ?? "an unknown provider";
+    fail(`the API server encrypted this Kubernetes object with ${provider}; read it with kubectl`);
+  }
+  if (contents.startsWith(CBOR_MAGIC)) fail("the value is CBOR; if it is a Kubernetes object, read it with kubectl");
+  if (!contents.startsWith(MAGIC)) return undefined;
+  if (contents.length > VALUE_BYTES_MAX) fail(TOO_LARGE);
+  schema ??= parseSchema();
+  const decoder = new Decoder();
+  const yaml = toYaml(decoder.object(contents.slice(MAGIC.length))) ?? fail(TOO_LARGE);
+  const note = `\n# Numbered fields are not in the schema of Kubernetes ${schema.version}.`;
+  return decoder.hasUnknownFields ? yaml + note : yaml;
 }
 
 /**

@@ -19,11 +19,13 @@ pub enum Form {
 
 /// Returns the lines of a value. Fails for a binary value, with the reason if it may be a Kubernetes object.
 pub fn readable(value: &[u8]) -> Result<Readable, Option<Undecodable>> {
-    if let Some(decoded) = kubernetes::decode(value) {
+    // A compressed custom resource is JSON.
+    let value = kubernetes::decompress(value).map_err(Some)?;
+    if let Some(decoded) = kubernetes::decode(&value) {
         let (form, lines) = (Form::Kubernetes, decoded.map_err(Some)?);
         return Ok(Readable { form, lines });
     }
-    let text = str::from_utf8(value)
+    let text = str::from_utf8(&value)
         .ok()
         .filter(|text| !text.contains('\0'))
         .ok_or(None)?;

@@ -7,10 +7,11 @@ use testkit::text::assert_contains;
 use super::members::{dipperctl, one, refusal};
 
 const OBJECTS: &str = include_str!("../../../kubernetes/tests/fixtures/objects.jsonl");
+const COMPRESSED: &str = include_str!("../../../kubernetes/tests/fixtures/compressed.jsonl");
 
-/// Returns the stored bytes and the decoded text of the fixture's object of this kind.
-fn object(kind: &str) -> (Vec<u8>, String) {
-    let mut cases = OBJECTS.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
+/// Returns the stored bytes and the decoded text of the fixture's first object of this kind.
+fn object(fixture: &str, kind: &str) -> (Vec<u8>, String) {
+    let mut cases = fixture.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let case = cases.find(|case| case["kubectl"]["kind"] == kind).unwrap();
     let [stored, decoded] = ["stored", "decoded"].map(|field| case[field].as_str().unwrap().to_owned());
     (BASE64_STANDARD.decode(stored).unwrap(), decoded)
@@ -31,10 +32,13 @@ async fn get_decodes_objects_only_on_request() {
     let endpoint = format!("--endpoints={}", server.client_url(0));
     let get = |args: &[&str]| dipperctl(&[&[endpoint.as_str(), "get"], args].concat());
     for kind in ["Pod", "ConfigMap", "Widget"] {
-        let (stored, decoded) = object(kind);
+        let (stored, decoded) = object(OBJECTS, kind);
         client.put(kind, stored.clone()).await.unwrap();
         assert_eq!(get(&[kind, "--decode"]), format!("{kind}\n{decoded}\n"));
         assert_eq!(get(&[kind]), format!("{kind}\n{}\n", String::from_utf8_lossy(&stored)));
+        let (stored, decoded) = object(COMPRESSED, kind);
+        client.put(kind, stored).await.unwrap();
+        assert_eq!(get(&[kind, "--decode"]), format!("{kind}\n{decoded}\n"));
     }
     for (value, expected) in [
         (
@@ -61,7 +65,7 @@ async fn get_decodes_objects_only_on_request() {
 async fn history_names_changed_fields_and_hides_secrets() {
     let (server, client) = one().await;
     let history = |key: &str| dipperctl(&["--endpoints", server.client_url(0), "history", key]);
-    let (deployment, _) = object("Deployment");
+    let (deployment, _) = object(OBJECTS, "Deployment");
     client
         .put("web", replaced(&deployment, "nginx:1.28", "nginx:1.27"))
         .await
@@ -84,7 +88,7 @@ async fn history_names_changed_fields_and_hides_secrets() {
         "{text}"
     );
 
-    let (secret, _) = object("Secret");
+    let (secret, _) = object(OBJECTS, "Secret");
     client.put("login", secret.clone()).await.unwrap();
     client
         .put("login", replaced(&secret, "example-password", "example-passw0rd"))
@@ -92,6 +96,7 @@ async fn history_names_changed_fields_and_hides_secrets() {
         .unwrap();
     client.put("login", "k8s:enc:aescbc:v1:key1:abc").await.unwrap();
     client.put("login", secret).await.unwrap();
+    client.put("login", object(COMPRESSED, "Secret").0).await.unwrap();
     client.delete("login").await.unwrap();
     let text = history("login");
     assert!(
@@ -103,4 +108,11 @@ async fn history_names_changed_fields_and_hides_secrets() {
         &text,
         "not decoded: the API server encrypted this Kubernetes object with aescbc",
     );
+    assert_contains(&text, "+     compressed: ");
+
+    let (widget, _) = object(COMPRESSED, "Widget");
+    let json = kubernetes::decompress(&widget).unwrap().into_owned();
+    client.put("widget", json).await.unwrap();
+    client.put("widget", widget).await.unwrap();
+    assert_contains(&history("widget"), "only the encoding changed");
 }

@@ -101,6 +101,7 @@ static FILES: &[(&str, &str)] = embed![
     "ui/unsaved.js",
     "values/editor.js",
     "values/formats.js",
+    "values/inflate.js",
     "values/json-error.js",
     "values/json.js",
     "values/kubernetes.js",

@@ -1,4 +1,5 @@
-//! The decoder of Kubernetes objects that `dipperctl` uses. The input is a stored value.
+//! The decoder of Kubernetes objects that `dipperctl` uses. The input is a stored value. If it is compressed,
+//! its checksum is corrected first, because the fuzzer would not find the right one.
 
 use super::memory::Limit;
 
@@ -8,10 +9,24 @@ const LIMIT: Limit = Limit {
     factor: 512,
 };
 
+/// The largest contents, and the inflater's state.
+const DECOMPRESSION_LIMIT: Limit = Limit {
+    fixed_bytes: (4 << 20) + (256 << 10),
+    factor: 0,
+};
+
 pub fn run(input: &[u8]) {
-    let value = bytes::Bytes::copy_from_slice(input);
-    LIMIT.peak(input, || kubernetes::Stored::read(&value));
-    let Some(Ok(lines)) = LIMIT.peak(input, || kubernetes::decode(input)) else {
+    let mut value = input.to_vec();
+    if kubernetes::is_compressed(input) && input.len() >= 9 {
+        let checksum = crc32c::crc32c_append(crc32c::crc32c(&input[..5]), &input[9..]);
+        value[5..9].copy_from_slice(&checksum.to_le_bytes());
+    }
+    let value = bytes::Bytes::from(value);
+    let Ok(contents) = DECOMPRESSION_LIMIT.peak(input, || kubernetes::decompress(&value)) else {
+        return;
+    };
+    LIMIT.peak(&contents, || kubernetes::Stored::read(&value));
+    let Some(Ok(lines)) = LIMIT.peak(&contents, || kubernetes::decode(&value)) else {
         return;
     };
     for line in lines {

@@ -4,6 +4,7 @@
 const assert = require("node:assert/strict");
 const fs = require("node:fs");
 const path = require("node:path");
+const zlib = require("node:zlib");
 
 /** @type {(name: string) => {key: string, stored: string, decoded?: string, reason?: string, kubectl?: object}[]} */
 function fixture(name) {
@@ -11,7 +12,7 @@ function fixture(name) {
   return fs.readFileSync(file, "utf8").trim().split("\n").map((line) => JSON.parse(line));
 }
 
-const CASES = [...fixture("objects.jsonl"), ...fixture("edge-cases.jsonl")];
+const CASES = ["objects.jsonl", "compressed.jsonl", "edge-cases.jsonl"].flatMap(fixture);
 
 /** @type {(key: string) => Buffer} */
 const stored = (key) => Buffer.from(CASES.find((one) => one.key === key).stored, "base64");
@@ -65,7 +66,9 @@ exports.kubernetesObjectsAreDecodedAndNotEditable = async ({ tab, start }) => {
     "/registry/configmaps/shop/settings": ["namespace: shop", 'on": "true"'],
     "no envelope": ["truncated or malformed", "6b 38 73 00"],
     encrypted: ["encrypted this Kubernetes object with aescbc"],
-    compressed: ["compressed this Kubernetes object"],
+    "/registry/configmaps/shop/owned": ["kind: ConfigMap", "deletionTimestamp"],
+    "/registry/example.test/widgets/shop/owned": ['"kind": "Widget"'],
+    "frame with a wrong checksum": ["has a wrong checksum"],
   };
   for (const [at, [key, texts]] of Object.entries(expected).entries()) {
     await member.put(`k${at}`, stored(key));
@@ -114,6 +117,24 @@ exports.kubernetesDecodingIsBounded = async ({ tab, page, start }) => {
   assert.equal(large.name, "Kubernetes");
   assert.match(unknown.text, /200: !!binary/);
   for (const { note } of oversized) assert.match(note, /too large or too deeply nested/);
+};
+
+exports.kubernetesInflaterAgreesWithZlib = async ({ tab, page, start }) => {
+  await tab.open(await start());
+  const text = Buffer.from(CASES.map((one) => one.stored + one.decoded).join(""));
+  const contents = Buffer.concat([text, Buffer.alloc(1000), Buffer.from(CASES[0].stored, "base64")]);
+  const { Z_FIXED, Z_HUFFMAN_ONLY } = zlib.constants;
+  for (const options of [{ level: 0 }, { level: 1 }, { level: 9 }, { strategy: Z_FIXED }, { strategy: Z_HUFFMAN_ONLY }]) {
+    const inflated = await page.evaluate(
+      async ([stream, size]) => {
+        const { inflate } = await import(new URL("values/inflate.js", location.href));
+        const { fromArray } = await import(new URL("lib/bytes.js", location.href));
+        return btoa(fromArray(inflate(atob(stream), size)));
+      },
+      [zlib.deflateRawSync(contents, options).toString("base64"), contents.length],
+    );
+    assert.ok(inflated === contents.toString("base64"), JSON.stringify(options));
+  }
 };
 
 exports.kubernetesMutationsArePrintableOrRefused = async ({ tab, page, start }) => {

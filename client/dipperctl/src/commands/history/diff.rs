@@ -35,10 +35,11 @@ pub fn describe(old: Option<&[u8]>, new: Option<&[u8]>) -> String {
         return "  empty value\n".to_owned();
     }
     let sizes = format!("{} -> {} bytes", old.len(), new.len());
+    let is_compressed = kubernetes::is_compressed(old) || kubernetes::is_compressed(new);
     match (readable(old), readable(new)) {
         (Ok(old), Ok(new)) => match line_diff(&old, &new) {
             diff if !diff.is_empty() => diff,
-            _ if new.form == Form::Kubernetes => format!("  only the encoding changed: {sizes}\n"),
+            _ if is_compressed || new.form == Form::Kubernetes => format!("  only the encoding changed: {sizes}\n"),
             _ => format!("  only whitespace changed: {sizes}\n"),
         },
         (_, Err(Some(reason))) | (Err(Some(reason)), _) => format!("  binary value: {sizes}; not decoded: {reason}\n"),
