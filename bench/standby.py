@@ -32,6 +32,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--build", type=Path, required=True, help="directory with dipper and dipperctl")
     parser.add_argument("--seconds", type=int, default=60, help="length of the measurement (default: 60)")
+    parser.add_argument("--rate", type=int, default=pods.RATE, help="updates/s (default: %(default)s)")
     options = parser.parse_args()
     # Exit through the `finally` blocks, which stop the members and delete their data.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
@@ -50,7 +51,7 @@ def main() -> None:
                 return revision(copy) == revision(original)
 
             wait_until("the fill", is_current, 600)
-            with large.steady_load(bench, pods.RATE):
+            with large.steady_load(bench, options.rate):
                 first = revision(original)
                 lags = measure_lags(original, copy, options.seconds)
                 rate = (revision(original) - first) / options.seconds

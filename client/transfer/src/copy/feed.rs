@@ -19,6 +19,8 @@ use crate::{requests::revision_of, retry::retry};
 
 /// Maximum time that [`Feed::next`] waits for a change.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Size up to which a watch's waiting responses are taken together. `follow` pays one round trip to the source for them.
+const RECEIVED_BYTES: usize = 4 << 20;
 /// Interval at which an empty spool is read again.
 const SPOOL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -89,6 +91,11 @@ impl Feed {
         Ok((events, self.complete_revision))
     }
 
+    /// Returns whether [`Self::next`] would return only changes that an earlier call has received.
+    pub fn has_buffered(&self) -> bool {
+        !self.received.is_empty()
+    }
+
     /// Returns the next event, or `None` if the cluster has none up to the revision of `expected`.
     pub async fn next_like(&mut self, expected: &Event) -> Result<Option<Event>, Error> {
         if matches!(self.reader, Reader::Poll(_)) && self.received.is_empty() {
@@ -150,7 +157,9 @@ impl Feed {
             bytes += batch.events.iter().map(Message::encoded_len).sum::<usize>();
             self.received.extend(batch.events);
             // Add any further events that have already arrived to the same batch.
-            next = (bytes < REQUEST_BYTES).then(|| watcher.next().now_or_never()).flatten();
+            next = (bytes < RECEIVED_BYTES)
+                .then(|| watcher.next().now_or_never())
+                .flatten();
         }
         Ok(())
     }

@@ -35,7 +35,9 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval at which leases and compactions are copied. Watches report neither.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// Replayed bytes after which compactions are copied sooner, because catching up fills the destination quickly.
-const COMPACTION_CHECK_BYTES: u64 = 1 << 20;
+const ETCD_COMPACTION_CHECK_BYTES: u64 = 1 << 20;
+/// The same for Dipper, whose quota does not count history. Each check costs a round trip to the source.
+const COMPACTION_CHECK_BYTES: u64 = 16 << 20;
 
 /// A replication link from a live source cluster to the destination.
 pub struct Link {
@@ -60,6 +62,8 @@ pub struct Link {
 pub struct Changes {
     events: Vec<Event>,
     complete_revision: i64,
+    /// Whether an earlier call of [`Link::receive`] has already received them from the source.
+    pub was_buffered: bool,
 }
 
 impl Link {
@@ -151,6 +155,7 @@ impl Link {
         if self.may_be_in_move && self.cross_moves().await? {
             return Ok(Changes::default());
         }
+        let was_buffered = self.changes.has_buffered();
         let next = self.changes.next().await;
         let revision = self.target.revision();
         let may_lack_changes = match &next {
@@ -165,6 +170,7 @@ impl Link {
         Ok(Changes {
             events,
             complete_revision,
+            was_buffered,
         })
     }
 
@@ -174,6 +180,7 @@ impl Link {
         Changes {
             events,
             complete_revision,
+            ..
         }: Changes,
     ) -> Result<(), Failure> {
         self.replayed_bytes += events.iter().map(Message::encoded_len).sum::<usize>() as u64;
@@ -245,7 +252,12 @@ impl Link {
             self.changes.latest_revision = revision_of(&self.source).await?;
             self.last_maintenance = Instant::now();
         }
-        if is_due || self.replayed_bytes - self.checked_bytes >= COMPACTION_CHECK_BYTES {
+        let unchecked_bytes_max = if self.target.is_etcd() {
+            ETCD_COMPACTION_CHECK_BYTES
+        } else {
+            COMPACTION_CHECK_BYTES
+        };
+        if is_due || self.replayed_bytes - self.checked_bytes >= unchecked_bytes_max {
             self.checked_bytes = self.replayed_bytes;
             self.compactor
                 .run(&self.source, &self.target, self.replayed_bytes)

@@ -78,7 +78,9 @@ async fn replicate(source: &Client, destination: &Client, prefixes: &Prefixes) -
         let mut progress = Progress::new();
         loop {
             let changes = link.receive().await?;
-            if term.is_some() && continuity::mark_of(&retry(source, heartbeat::position).await?).term != term {
+            // One check covers all changes that were received before it.
+            let needs_check = term.is_some() && !changes.was_buffered;
+            if needs_check && continuity::mark_of(&retry(source, heartbeat::position).await?).term != term {
                 return Ok(());
             }
             link.replay(changes).await?;
